@@ -59,9 +59,6 @@ def take_append(raft, requests, frames, EntryBatch entries, double now):
         and frames[7] == term_frame
     ):
         return None
-    is_foreign = requests._identities.is_foreign_connection
-    if is_foreign(identity):
-        return None
     log = raft.log
     term, last, commit_index = _uint(term_frame), log.last_index, _uint(frames[8])
     if term != raft.current_term or _uint(frames[6]) != last or commit_index < 0 or term != log.last_term:

@@ -62,9 +62,14 @@ READ_INDEX: Final = b"zmqraft.read"
 SNAPSHOT_REQUESTS: Final = b"zmqraft.requests"
 #: Our own message, to peers that have answered CAPABILITIES: InstallSnapshot with the snapshot's context.
 OWN_INSTALL_SNAPSHOT: Final = b"zmqraft.snapshot"
-#: Our own message, to peers that do not answer: the sender belongs to their cluster, by a configuration that they may
-#: not have. No reply. Peers of zmq-raft pass it to their state machine.
-INTRODUCTION: Final = b"zmqraft.member"
+#: Our own message, to peers that have answered CAPABILITIES: a heartbeat while a response is overdue.
+PING: Final = b"zmqraft.ping"
+#: Our own message, to peers that have answered CAPABILITIES: a part of a large request.
+FRAGMENT: Final = b"zmqraft.fragment"
+#: The first frame of our own response to a peer whose request was not handled. See `Protocols.REJECTION`.
+REJECTED: Final = b"zmqraft.rejected"
+#: Our own message, from an operator to a peer that waits for the other founders: start without them.
+BOOTSTRAP: Final = b"zmqraft.bootstrap"
 #: Our own message, to peers that have answered CAPABILITIES: the leader hands over to the peer that it names. No reply.
 TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 

@@ -11,7 +11,7 @@ import pytest
 
 from support.invariants import Invariants
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
-from zmqraft.constants import ABSENT, INTRODUCTION
+from zmqraft.constants import ABSENT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.storage import MemoryLog, MemoryPersistence

@@ -48,10 +48,14 @@ def _request_text(message_type: bytes, frames: Sequence[bytes]) -> str:
     if message_type in (constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT):
         _, _, _, term, index, last_term, *_ = Protocols.INSTALL_SNAPSHOT.decode_request(frames)
         return f"snapshot term {term}, {index}:{last_term}"
-    return "make way" if message_type == constants.TRANSFER_NOTICE else "introduction"
+    return "make way" if message_type == constants.TRANSFER_NOTICE else "ping"
 
 
 def _reply_text(message_type: bytes, frames: Sequence[bytes]) -> str:
+    if frames[0] == constants.REJECTED:
+        return f"rejected: {frames[1].decode()}"
+    if message_type == constants.PING:
+        return "pong"
     if message_type == constants.REQUEST_VOTE:
         term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
         what = "vote" if would_grant is None else "pre-vote"

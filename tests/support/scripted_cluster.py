@@ -24,7 +24,7 @@ _SHOWN = (
     constants.OWN_INSTALL_SNAPSHOT,
     constants.COMMIT_NOTICE,
     constants.TRANSFER_NOTICE,
-    constants.INTRODUCTION,
+    constants.PING,
 )
 
 
@@ -111,14 +111,16 @@ class ScriptedCluster(VirtualCluster):
             self.clocks.setdefault(peer_id, self.now)
             with self.clock_of(self.peers[peer_id]):
                 super().start(peer_id)
+            # Polls are not delivered, so a change of members must not wait for them.
+            self.peers[peer_id].running._promotion.may_begin = lambda change, now: True
 
     def crash(self, *ids: str) -> None:
         super().crash(*ids)
         for peer_id in ids:
             self.syncs.pop(peer_id, None)
-            for other in self.ids:
-                pair = (peer_id, other)
-                self._identities[pair] = self._identities.get(pair, 0) + 1
+
+    def link_lost(self, peer: Peer, peer_id: str) -> None:
+        """Nobody notices a crash, so that messages of the crashed peer can still be delivered."""
 
     def finish_sync(self, peer: Peer) -> None:
         """Finish the background sync of a peer."""
@@ -143,7 +145,7 @@ class ScriptedCluster(VirtualCluster):
             self._hold(held)
 
     def _deliver_reply(self, source: str, target: str, identity: int, frames: list[bytes]) -> None:
-        name = f"{target}>{source}#{identity}".encode()
+        name = self._routing_ids[target, source, identity]
         self._hold(Held(source, target, True, name, self._asked[name, frames[0]], frames))
 
     def _hold(self, held: Held) -> None:

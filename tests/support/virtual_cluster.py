@@ -18,9 +18,12 @@ from zmqraft.constants import (
     CAPABILITIES,
     CONFIG_ACCEPTED,
     CONFIG_NOT_LEADER,
+    FRAGMENT,
     INSTALL_SNAPSHOT,
     PACKED_APPEND,
+    PING,
     REQUEST_CONFIG,
+    REQUEST_LOG_INFO,
     REQUEST_VOTE,
 )
 from zmqraft.core.configuration import ClusterConfiguration
@@ -29,6 +32,7 @@ from zmqraft.server.compaction import configuration_at
 from zmqraft.server.engine import BackgroundSync
 from zmqraft.server.peer_calls import LinkAction
 from zmqraft.server.settings import DataSettings, Limits, PeerAddress, Settings
+from zmqraft.server.survey import AdmissionRecord
 from zmqraft.storage import MemoryLog, MemoryPersistence
 from zmqraft.testing.entries import with_single_entries
 from zmqraft.testing.simulator.cluster import ClusterBase
@@ -39,7 +43,7 @@ WALL_START = 1_800_000_000.0
 #: The first bytes of a snapshot from `Peer.compact`.
 _STATE = b"entries:"
 #: How many frames zmq-raft knows in these messages. It neither sends nor reads the frames that ours add.
-_FOREIGN_SIZES = {REQUEST_CONFIG: 3, REQUEST_VOTE: 7, INSTALL_SNAPSHOT: 10}
+_FOREIGN_SIZES = {REQUEST_CONFIG: 3, REQUEST_LOG_INFO: 3, REQUEST_VOTE: 7, INSTALL_SNAPSHOT: 10}
 
 
 def url_of(peer_id: str) -> str:
@@ -88,7 +92,9 @@ class Peer(SimulatedPeer):
         self.cluster = cluster
         #: The members in its configuration file.
         self.configured: list[str] | None = None
-        self.log, self.persistence = MemoryLog(), MemoryPersistence()
+        self.wipe()
+        if cluster.is_bootstrapped:
+            self.persistence.update_admission(AdmissionRecord(cluster_id=f"{id(cluster):016x}").encode())
         self.applied: list[LogEntry] = []
         #: How far its wall clock is ahead of the others, in seconds.
         self.clock_step = 0.0
@@ -96,6 +102,10 @@ class Peer(SimulatedPeer):
     def start(self) -> None:
         self.settings = settings_of(self.id, self.configured or self.cluster.ids, **self.cluster.settings)
         super().start()
+
+    def wipe(self) -> None:
+        """Give a stopped peer an empty disk."""
+        self.log, self.persistence = MemoryLog(), MemoryPersistence()
 
     def _open(self) -> None:
         """The log and the state file are there."""
@@ -161,10 +171,14 @@ class VirtualCluster(ClusterBase[Peer]):
     sync_s: ClassVar[float | None] = None
     peer_type: ClassVar[type[Peer]] = Peer
 
-    def __init__(self, size: int = 3, seed: int = 1, delay: float = 0.001, **settings: object) -> None:
+    def __init__(
+        self, size: int = 3, seed: int = 1, delay: float = 0.001, *, is_bootstrapped: bool = True, **settings: object
+    ) -> None:
+        """With ``is_bootstrapped``, peers are admitted from the start, so a test need not start all of them."""
         super().__init__(syncs_in_background=self.sync_s is not None)
         self.limits.uncommitted_count_max = Limits.uncommitted_count_max
         self.now = 100.0
+        self.is_bootstrapped = is_bootstrapped
         #: How far all wall clocks were set ahead, in seconds.
         self.wall_step = 0.0
         self.random = Random(seed)
@@ -182,6 +196,9 @@ class VirtualCluster(ClusterBase[Peer]):
         #: Called after each event.
         self.on_event: Callable[[], None] = lambda: None
         self._identities: dict[tuple[str, str], int] = {}
+        # The routing id of each connection (source, target, number), and the reverse.
+        self._routing_ids: dict[tuple[str, str, int], bytes] = {}
+        self._connections: dict[bytes, tuple[str, str, int]] = {}
         # When each link last carried a message.
         self._last_sent: dict[tuple[str, str], float] = {}
 
@@ -206,6 +223,15 @@ class VirtualCluster(ClusterBase[Peer]):
             peer.stop()
             peer.log, peer.persistence = peer.log.crash(), peer.persistence.crash()
             del peer.applied[:]
+            for other in self.peers.values():
+                self.link_closed(peer, other.id)
+                self.link_lost(other, peer_id)
+
+    def link_lost(self, peer: Peer, peer_id: str) -> None:
+        """Break the connection from one peer to another, and tell the former."""
+        self.link_closed(peer, peer_id)
+        if peer.engine is not None:
+            peer.call_soon(lambda: peer.running.link_lost(peer_id, peer.now()))
 
     def partition(self, *groups: Iterable[str]) -> None:
         """Let only peers of the same group reach each other. A peer without a group reaches nobody."""
@@ -239,7 +265,7 @@ class VirtualCluster(ClusterBase[Peer]):
         for action in actions:
             pair = (peer.id, action.peer_id)
             if action.message is None:
-                self._identities[pair] = self._identities.get(pair, 0) + 1
+                self.link_closed(peer, action.peer_id)
                 continue
             if self._last_sent.get(pair) == self.now and not action.keep:
                 continue  # with ZMQ_SNDHWM 1, the message before it has not left yet
@@ -250,7 +276,17 @@ class VirtualCluster(ClusterBase[Peer]):
             self.deliver(*pair, message)
 
     def identity(self, source: str, target: str) -> bytes:
-        return f"{source}>{target}#{self._identities.get((source, target), 0)}".encode()
+        """Return the routing id of the current connection from one peer to another."""
+        connection = (source, target, self._identities.get((source, target), 0))
+        if connection not in self._routing_ids:
+            engine = self.peers[source].engine
+            is_plain = engine is None or {source, target} & self.foreign
+            identity = repr(connection).encode() if is_plain else engine.routing_id(target)
+            self._routing_ids[connection], self._connections[identity] = identity, connection
+        return self._routing_ids[connection]
+
+    def link_closed(self, peer: Peer, peer_id: str) -> None:
+        self._identities[peer.id, peer_id] = self._identities.get((peer.id, peer_id), 0) + 1
 
     def deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         """Send a message from the DEALER of one peer to the ROUTER of another."""
@@ -260,7 +296,7 @@ class VirtualCluster(ClusterBase[Peer]):
             peer = self.peers.get(target)  # a configuration may name a peer that does not run
             if peer is None or (source, target) in self.cut or peer.engine is None:
                 return
-            if target in self.foreign and frames[1] in (CAPABILITIES, PACKED_APPEND):
+            if target in self.foreign and frames[1] in (CAPABILITIES, PACKED_APPEND, PING, FRAGMENT):
                 return
             foreign_size = _FOREIGN_SIZES.get(frames[1]) if {source, target} & self.foreign else None
             peer.deliver("", [identity, *frames[:foreign_size]])
@@ -269,10 +305,10 @@ class VirtualCluster(ClusterBase[Peer]):
 
     def reply(self, peer: Peer, frames: Sequence[bytes]) -> None:
         identity, *message = frames
-        source, arrow, rest = identity.decode().partition(">")
-        if arrow:
-            self._deliver_reply(peer.id, source, int(rest.partition("#")[2]), message)
-        else:
+        if identity in self._connections:
+            source, _, number = self._connections[identity]
+            self._deliver_reply(peer.id, source, number, message)
+        elif b">" not in identity:
             self.client_replies.setdefault(message[0], []).append(message[1:])
 
     def _deliver_reply(self, source: str, target: str, identity: int, frames: list[bytes]) -> None:

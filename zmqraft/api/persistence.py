@@ -49,6 +49,11 @@ class PersistenceBase(ABC):
         """The id of the cluster that the data belongs to, or None if it is unknown."""
 
     @property
+    @abstractmethod
+    def admission(self) -> str | None:
+        """The text that `update_admission` has stored last, or None."""
+
+    @property
     def is_identified(self) -> bool:
         """Whether the stored data itself shows that it belongs to this peer, in a cluster with a secret of its own."""
         return False
@@ -68,6 +73,14 @@ class PersistenceBase(ABC):
     @abstractmethod
     def update_cluster_id(self, cluster_id: str) -> None:
         """Store the id of the cluster. Raises StorageFailedError like `update_vote`."""
+
+    @abstractmethod
+    def update_admission(self, admission: str) -> None:
+        """Store an opaque text that says, among other things, whether the peer may vote.
+
+        Raises:
+            StorageFailedError: This or an earlier write failed.
+        """
 
     @abstractmethod
     def close(self) -> None:

@@ -16,7 +16,6 @@ import threading
 import types
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -43,7 +42,6 @@ www_option = click.option("-w", "--www", metavar="URL", help="Serve the web moni
 @peer_options
 @click.option("-p", "--pub", metavar="URL", help="The url of the peer's broadcast socket.")
 @www_option
-@click.option("--new", "is_new", is_flag=True, help="Start a new peer without data, even if data.mustExist is set.")
 @click.option(
     "--object",
     "names",
@@ -51,14 +49,12 @@ www_option = click.option("-w", "--www", metavar="URL", help="Serve the web moni
     metavar="FILE.py:CLASS",
     help="Hold a replicated object of this class, also as MODULE:CLASS. Can be given several times.",
 )
-def run(settings: Settings, is_new: bool, names: tuple[str, ...]) -> int:
+def run(settings: Settings, names: tuple[str, ...]) -> int:
     """Run the peer ID until it gets SIGTERM or SIGINT.
 
     ID and the options override the configuration file. The peer prints its url when it is ready. If its log is damaged,
     it first fetches the damaged entries from the other peers.
     """
-    if is_new:
-        settings = replace(settings, data=replace(settings.data, must_exist=False))
     if not names:
         return run_peer(settings)
     from zmqraft.replicated import Replicated

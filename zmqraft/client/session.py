@@ -603,13 +603,14 @@ class ClientSession:
             self._phase_over(now)
             return
         self.learn(info.peers)
-        # Only our own peers name their cluster.
-        self.is_ours = info.cluster_id is not None
+        # Only our own peers have a frame for their cluster id. It is empty until the first commit.
+        self.is_ours = Protocols.REQUEST_CONFIGURATION.decode_response(frames)[3] is not None
+        if info.is_leader:
+            self.cluster_id = self.cluster_id or info.cluster_id
         if self._phase is _Phase.PROBING:
             if self.url is not None:
                 self._peers.answered(self.url)
             if info.is_leader:
-                self.cluster_id = info.cluster_id or self.cluster_id
                 self._become_ready(now)
             else:
                 self._ask_next(info.leader_id, now)

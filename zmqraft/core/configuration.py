@@ -6,7 +6,7 @@ before it counts again.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -98,6 +98,11 @@ class ClusterConfiguration:
         return replace(self, old=None)
 
     @property
+    def removed(self) -> set[str]:
+        """The ids of the peers that the current change removes."""
+        return self.urls.keys() - dict(self.peers).keys()
+
+    @property
     def is_joint(self) -> bool:
         """Whether a change is in progress, so that decisions need a majority of both lists."""
         return self.old is not None
@@ -132,6 +137,9 @@ class ConfigurationHistory:
         #: The index of its entry, or of the base.
         self.current_index = base_index
         self.append(list(later))
+
+    def __iter__(self) -> Iterator[tuple[int, ClusterConfiguration]]:
+        return iter(self._stack)
 
     @property
     def base(self) -> tuple[int, ClusterConfiguration]:

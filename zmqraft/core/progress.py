@@ -112,13 +112,13 @@ class Progress:
         return moved
 
     def lost(self) -> None:
-        """Forget the requests in flight, and start again after the match index.
+        """Forget the requests in flight, and start again where the first one began.
 
         The follower may have received them or not.
         """
+        self.next = max(self.match, self.pending[0][0] if self.pending else 0) + 1
         self.pending.clear()
         self.state = ProgressState.PROBE
-        self.next = self.match + 1
         self.read_sent = self.read_answered
 
     def maybe_decrease(self, conflict_index: int | None, count: int) -> bool:

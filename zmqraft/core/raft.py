@@ -38,7 +38,7 @@ from __future__ import annotations
 import enum
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -85,7 +85,7 @@ _HEARTBEAT_GRID = 8
 class Role(enum.Enum):
     """The role of a peer (section 5.1).
 
-    A learner is not a member of its own configuration. Users of zmq-raft know its role as "client".
+    A learner is not a member of its own configuration, or is not admitted yet. zmq-raft calls this role "client".
     """
 
     FOLLOWER = "follower"
@@ -135,6 +135,7 @@ class Raft:
         timing: Timing | None = None,
         prevent_spiral_elections: bool = True,
         is_configuration_known: bool = True,
+        is_admitted: bool = True,
     ) -> None:
         if not log.snapshot_index <= commit_index <= log.last_index:
             raise InvariantError(
@@ -162,6 +163,12 @@ class Raft:
         #: False after a snapshot that came without its configuration (see `snapshot_installed`). Such a peer does not
         #: stand for election.
         self.is_configuration_known = is_configuration_known
+        #: False while this peer may have forgotten votes and acknowledgments; see `admit`. Until then, the host must
+        #: not pass in the requests of leaders and candidates.
+        self.is_admitted = is_admitted
+        #: The ids of the peers that any change, committed or not, has ever removed. The host stores and extends this.
+        self.removed: set[str] = set()
+        self._note_removals(configurations)
         #: What a leader knows about each follower. That includes removed peers that do not know of their removal yet.
         #: A new role, term or member gets new objects, so nothing old is ever left in them.
         self.progress: dict[str, Progress] = {}
@@ -193,12 +200,15 @@ class Raft:
         self._ask_at: dict[str, float] = {}
         # The peers that have refused to vote in the current election, and have not agreed since.
         self._refused_by: set[str] = set()
+        # When the current election began, or each peer was last asked in it, and how long the last vote took.
+        self._asked_at: dict[str, float] = {}
+        self._vote_latency = 0.0
         # The highest term in a reply to a pre-vote.
         self._heard_term = 0
         self._draw_timeout()
         self._restart_election_timer(now)
         self._election_at += self._timing.election_start_extra
-        if peer_id not in self.configuration:
+        if self._passive_role is Role.LEARNER:
             self.role = Role.LEARNER
         elif set(self.configuration.urls) == {peer_id} and is_configuration_known:
             self.become_candidate(now, f"{peer_id} is the only member")
@@ -259,6 +269,10 @@ class Raft:
         return self.is_leader and self.id not in self.configuration and not self.is_changing
 
     @property
+    def _passive_role(self) -> Role:
+        return Role.FOLLOWER if self.is_admitted and self.id in self.configuration else Role.LEARNER
+
+    @property
     def _unknown_reason(self) -> str:
         return f"the reason is not known to {self.id}"
 
@@ -279,6 +293,9 @@ class Raft:
     def _draw_timeout(self) -> None:
         """Draw another election timeout. It stays the same until it runs out, or there is another leader."""
         self._timeout = self._random.uniform(self._timing.election_min, self._timing.election_max)
+        if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self._timing.vote_retry:
+            # Votes need a round trip, and split again unless timeouts differ by more than that (thesis 9.2).
+            self._timeout += self._vote_latency * self._random.uniform(1, 4)
 
     def _restart_election_timer(self, now: float) -> None:
         self._election_at = now + self._timeout + self.patience
@@ -296,6 +313,19 @@ class Raft:
 
     # --- roles ------------------------------------------------------------------------------------------------------
 
+    def admit(self, term: int, configuration: ClusterConfiguration, now: float) -> None:
+        """Let a peer that has started without data take part, but vote only in terms after ``term``.
+
+        ``configuration`` counts unless the log has one: the first members of a cluster are in no entry.
+        """
+        self.is_admitted = True
+        if self.configurations.current_index == 0:
+            self.configurations = ConfigurationHistory(configuration)
+        self.become_follower(max(term, self.current_term), now, self.reason)
+        if self.current_term:
+            self.voted_for = self.id
+        self._restart_election_timer(now)
+
     def become_follower(self, term: int, now: float, reason: str) -> None:
         """Become a follower, without a leader, in ``term``. It must not be below the current term.
 
@@ -309,7 +339,7 @@ class Raft:
             self._verified_index = 0
         if self.is_leader:
             self._restart_election_timer(now)
-        self.role = Role.FOLLOWER if self.id in self.configuration else Role.LEARNER
+        self.role = self._passive_role
         self.in_pre_vote = False
         self.leader_id = None
         self.reason = reason
@@ -343,21 +373,18 @@ class Raft:
         self._votes = {self.id}
         self._refused_by = set()
         self._ask_at = asked
+        self._asked_at = dict.fromkeys(asked, now)
         self._draw_timeout()
         self._restart_election_timer(now)
         self._count_votes(now)
 
     def _count_votes(self, now: float) -> None:
-        """Go on to the next stage if a majority votes for this candidate.
-
-        A peer without any data also waits for the others, for one election timeout. If one of them has data, a majority
-        has lost it, and must not begin anew.
-        """
+        """Go on to the next stage if a majority votes for this candidate."""
         if not is_quorum(self._votes, self.configuration.voters):
             return
         if not self.in_pre_vote:
             self.become_leader(now)
-        elif self.log.last_index > 0 or self._votes >= self.configuration.urls.keys():
+        else:
             self.become_candidate(now, self.reason)
 
     def become_leader(self, now: float) -> None:
@@ -370,6 +397,8 @@ class Raft:
             raise InvariantError(f"a {self.role.value} cannot become leader")
         self.role = Role.LEADER
         self.leader_id = self.id
+        if self._vote_latency > self._timing.election_min / 2:
+            self._give_time(2 * self._vote_latency, now)
         self._add_progress(now)
         index = self.log.last_index + 1
         self._effects.append(CheckpointToLog(index, self.current_term))
@@ -422,16 +451,10 @@ class Raft:
                 self.become_follower(self.current_term, now, f"{self.id} is not a member any more")
             elif not self._may_stand:
                 return
-            elif self._prevent_spiral_elections and not self._has_won_pre_vote:
+            elif self._prevent_spiral_elections:
                 self.become_pre_candidate(now, self._reason_to_stand(now))
             else:
                 self.become_candidate(now, self._reason_to_stand(now))
-
-    @property
-    def _has_won_pre_vote(self) -> bool:
-        """Whether a majority would vote for this peer, and nobody has refused. The others have had time to answer."""
-        is_asking = self.role is Role.CANDIDATE and self.in_pre_vote and not self._refused_by
-        return is_asking and is_quorum(self._votes, self.configuration.voters)
 
     @property
     def tick_at(self) -> float:
@@ -567,6 +590,7 @@ class Raft:
             self._follow_term(reply.term, peer_id, now)
             return
         if reply.granted and (self.in_pre_vote or reply.term == self.current_term):
+            self._vote_latency = min(now - self._asked_at.get(peer_id, now), self._timing.election_max)
             self._votes.add(peer_id)
             self._refused_by.discard(peer_id)
             self._ask_at.pop(peer_id, None)
@@ -739,6 +763,13 @@ class Raft:
         if counts and term > self.current_term:
             self._follow_term(term, peer_id, now)
 
+    def step_heartbeat(self, leader_id: str, term: int, now: float) -> bool:
+        """Handle a leader's message that says nothing about the log. Return whether this peer follows the sender."""
+        if term < self.current_term or not self._listens_to(leader_id, term, now):
+            return False
+        self._follow(term, leader_id, now)
+        return True
+
     def step_commit_notice(self, notice: CommitNotice, now: float) -> None:
         """Handle a commit index that the leader sent without entries.
 
@@ -808,8 +839,13 @@ class Raft:
             (index, configuration) for index, configuration in request.configurations if index >= missing.first_index
         ]
         if self.configurations.append(later):
+            self._note_removals(later)
             self.is_configuration_known = True
             self._follow_configuration()
+
+    def _note_removals(self, configurations: Iterable[tuple[int, ClusterConfiguration]]) -> None:
+        for _, configuration in configurations:
+            self.removed |= configuration.removed
 
     def _truncate(self, index: int) -> None:
         self.log.truncate_after(index)
@@ -822,7 +858,7 @@ class Raft:
     def _follow_configuration(self) -> None:
         """Adjust the role after the log brought another configuration."""
         if self.role in (Role.FOLLOWER, Role.LEARNER):
-            self.role = Role.FOLLOWER if self.id in self.configuration else Role.LEARNER
+            self.role = self._passive_role
 
     # --- replication: leader ----------------------------------------------------------------------------------------
 
@@ -838,6 +874,7 @@ class Raft:
         self.log.append(entries.last_index, runs)
         self._effects.append(AppendToLog(entries))
         if self.configurations.append(configurations):
+            self._note_removals(configurations)
             self._change_followers(now)
 
     def message_to(self, peer_id: str, now: float, *, takes_notices: bool = False) -> ToPeer | None:
@@ -854,6 +891,7 @@ class Raft:
                     # Storing its own vote may have taken long. The others need as much time for theirs.
                     self._restart_election_timer(now)
                 self._ask_at[peer_id] = math.inf
+                self._asked_at[peer_id] = now
                 log = self.log
                 return RequestVote(
                     self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, self.reason
@@ -927,10 +965,24 @@ class Raft:
         self._is_read_sent = True
 
     def appends_lost(self, peer_id: str) -> None:
-        """Give up the requests in flight to a peer, and continue after the last entry that it has acknowledged."""
+        """Give up the requests in flight to a peer, so that their entries are sent again."""
         progress = self.progress.get(peer_id)
         if progress is not None:
             progress.lost()
+
+    def probe_at_end(self, peer_id: str) -> None:
+        """Give up the requests in flight to a peer that copies the log by itself, and send it only new entries."""
+        progress = self.progress.get(peer_id)
+        if progress is not None:
+            progress.lost()
+            progress.next = self.log.last_index + 1
+
+    def step_heartbeat_reply(self, peer_id: str, term: int, now: float) -> None:
+        """Handle a follower's response that says nothing about its log."""
+        if term > self.current_term:
+            self._follow_term(term, peer_id, now)
+        elif term == self.current_term and peer_id in self.progress:
+            self.progress[peer_id].last_contact = now
 
     def step_append_reply(
         self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1, takes_notices: bool = False
@@ -996,8 +1048,8 @@ class Raft:
         if not progress.has_lost_data:
             progress.has_lost_data = True
             logger.critical(
-                "%s: peer %r has lost entries that it had acknowledged, up to entry %d. Remove it from the cluster and "
-                "add a new one under a new id",
+                "%s: peer %r has lost entries that it had acknowledged, up to entry %d. Stop it, delete its data "
+                "directory, and start it again",
                 self.id,
                 peer_id,
                 progress.match,

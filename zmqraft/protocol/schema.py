@@ -115,8 +115,7 @@ class Protocols:
     PRE_VOTE: Final = FramesProtocol(
         "PreVote",
         constants.REQUEST_VOTE,
-        "candidate_id:string term:uint last_index:uint last_term:uint is_pre_vote:bool? cluster_id:string?"
-        " run_id:bytes? reason:string?",
+        "candidate_id:string term:uint last_index:uint last_term:uint is_pre_vote:bool? run_id:bytes? reason:string?",
         "term:uint granted:bool would_grant:bool?",
     )
     APPEND_ENTRIES: Final = FramesProtocol(
@@ -214,9 +213,17 @@ class Protocols:
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
-        "is_ours:bool?",
+        "is_ours:bool? is_poll:bool?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint consumers:json? waits_for:string?",
+    )
+    #: Our own: RequestLogInfo from a peer, with the same request as above. The added frames are those of a `Report`.
+    POLL: Final = FramesProtocol(
+        "RequestLogInfo",
+        constants.REQUEST_LOG_INFO,
+        "is_ours:bool? is_poll:bool?",
+        "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
+        " snapshot_size:uint prune_index:uint record:string? copied_size:uint? is_caught_up:bool?",
     )
     REQUEST_BROADCAST_URL: Final = FramesProtocol(
         "RequestBroadcastUrl",
@@ -231,14 +238,13 @@ class Protocols:
         "url:string",
     )
     #: Our own: asks what a peer can do beyond zmq-raft, which does not answer. Clients send no arguments. Peers
-    #: identify themselves, and the reply identifies the other peer: by the cluster id, which is "" while it is unknown,
-    #: and by the run id, which is random for each process.
+    #: identify themselves, and the reply identifies the other peer: by the run id, which is random for each process.
     CAPABILITIES: Final = FramesProtocol(
         "Capabilities",
         constants.CAPABILITIES,
-        "peer_id:string? cluster_id:string? run_id:bytes?",
+        "peer_id:string? run_id:bytes?",
         # ``read_index`` says whether the peer answers READ_INDEX, too.
-        "append_size_max:uint read_index:bool? cluster_id:string? run_id:bytes?",
+        "append_size_max:uint read_index:bool? run_id:bytes?",
     )
     #: Our own: a client asks for a read index. If the peer is not the leader, the index is null and the leader's id
     #: follows.
@@ -263,19 +269,42 @@ class Protocols:
         "",
     )
     #: Our own: InstallSnapshot whose bytes are ``context_size`` bytes of context and then the state machine's data.
+    #: ``removed`` are the ids of all peers that were ever removed.
     OWN_INSTALL_SNAPSHOT: Final = FramesProtocol(
         "OwnInstallSnapshot",
         constants.OWN_INSTALL_SNAPSHOT,
         "leader_id:string term:uint last_included_index:uint last_included_term:uint byte_offset:uint total_size:uint"
-        " chunk:bytes context_size:uint",
+        " chunk:bytes context_size:uint removed:string*",
         "term:uint byte_offset:uint?",
     )
-    #: Our own: tells a peer that does not answer that the sender belongs to its cluster. No reply.
-    INTRODUCTION: Final = FramesProtocol(
-        "Introduction",
-        constants.INTRODUCTION,
-        "peer_id:string",
+    #: Our own: a heartbeat of a leader that waits for a response. The follower returns the token.
+    PING: Final = FramesProtocol(
+        "Ping",
+        constants.PING,
+        "leader_id:string term:uint token:uint",
+        "term:uint token:uint",
+    )
+    #: Our own: a part of the request with the id ``message_id``, whose frames and their lengths take ``size``
+    #: bytes. The response says how many have arrived. To the last part, the follower responds as to that request.
+    FRAGMENT: Final = FramesProtocol(
+        "Fragment",
+        constants.FRAGMENT,
+        "leader_id:string term:uint message_id:bytes offset:uint size:uint data:bytes",
+        "term:uint message_id:bytes offset:uint",
+    )
+    #: Our own: the response to any request of a zmqraft peer that was not handled. ``reason`` is a `Rejection`.
+    REJECTION: Final = FramesProtocol(
+        "Rejection",
+        None,
         "",
+        "marker:bytes reason:string responder_id:string",
+    )
+    #: Our own: lets a peer bootstrap without the listed peers that do not respond. If it refuses, it says why.
+    BOOTSTRAP: Final = FramesProtocol(
+        "Bootstrap",
+        constants.BOOTSTRAP,
+        "",
+        "ok:bool reason:string?",
     )
     #: Our own: a leader hands over to ``target_id``, which has all its entries, for a reason that operators see. Other
     #: peers may vote for it although they have just heard the leader. No reply.

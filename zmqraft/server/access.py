@@ -66,7 +66,7 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
         return KeyRole.READER
     if message_type in _READING:
         return KeyRole.READER
-    if message_type == constants.CONFIG_UPDATE:
+    if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP):
         return KeyRole.ADMIN
     if message_type in (constants.CONSUMER_UPDATE, constants.UPDATES):
         return KeyRole.WRITER
@@ -130,7 +130,8 @@ class Access:
 
     def _combine(self) -> None:
         members = dict.fromkeys(self.keys.members, (KeyRole.PEER, ""))
-        if (roles := {**(self._authorized or {}), **members, **self._plain}) != self.roles:
+        learners = dict.fromkeys(self.keys.learners, (KeyRole.READER, ""))
+        if (roles := {**learners, **(self._authorized or {}), **members, **self._plain}) != self.roles:
             self.roles = roles
 
     def digest(self) -> str:

@@ -40,7 +40,6 @@ class _NoStateMachine(StateMachineBase):
 
 def open_persistence(settings: Settings, *, fs: FileSystem = OS_FILE_SYSTEM) -> PersistenceBase:
     """Open the state file in the data directory, with the term, the vote and the configuration."""
-    _check_exists(settings)
     return RaftPersistence.open(settings.data.raft_path, peer_id=settings.id, cluster=settings.secret, fs=fs)
 
 
@@ -58,19 +57,9 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
         old_snapshots_max=settings.data.compact.keep_snapshots,
         request_id_ttl=settings.request_id_ttl,
         request_id_cache_max=settings.request_id_cache_max,
-        must_exist=settings.data.must_exist or (state_path.is_file() and state_path.stat().st_size > 0),
+        must_exist=state_path.is_file() and state_path.stat().st_size > 0,
         **options,
     )
-
-
-def _check_exists(settings: Settings) -> None:
-    path = settings.data.raft_path
-    if settings.data.must_exist and not path.exists():
-        raise ConfigurationError(
-            f"{path} is missing, but data.mustExist says that peer {settings.id!r} has data: perhaps a disk is not "
-            "mounted. A peer that has lost its data must not start again under its id: remove it from the cluster and "
-            "add a new one under a new id. To start a new peer: zmqraft run --new"
-        )
 
 
 def make_state_machine(settings: Settings) -> StateMachineBase:
@@ -108,8 +97,8 @@ def build_peer(
         if entries.last_index > 0 and state.current_term == 0:
             raise ConfigurationError(
                 f"{settings.data.raft_path} has no term, although the log has entries up to {entries.last_index}; "
-                "without it the peer could vote twice. Restore the file; if it is lost, remove the peer from the "
-                "cluster and add a new one under a new id"
+                "without it the peer could vote twice. Restore the file; if it is lost, delete the whole data "
+                "directory, and the peer copies the log from the others"
             )
         machine = state_machine(settings)
         if not isinstance(machine, StateMachineBase):
@@ -156,11 +145,10 @@ def _compare_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         )
         moved = {stored[peer.id]: peer.url for peer in settings.peers if peer.id in stored}
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
-    if stored != dict(settings.peer_urls):
-        different = {peer_id for peer_id, _ in stored.items() ^ settings.peer_urls}
+    if different := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
         logger.warning(
-            "ignoring the list of peers in the configuration, because the cluster has another one. They disagree about "
-            "%s. To correct the file, run: zmqraft config -c FILE",
+            "the list of peers lacks these members, or has other urls for them: %s. Editing the list only adds peers. "
+            "To see or change the members, run: zmqraft config -c FILE",
             ", ".join(sorted(different)),
         )
     if own is not None and split_key(known_url or own.url)[0] not in (split_key(own.url)[0], own.plain):

@@ -1,4 +1,4 @@
-"""Lets a peer that is not a member yet read the log like a client, until a leader sends it entries.
+"""Lets a learner read the log like a client, until a leader sends it entries.
 
 See docs/protocol.md, "Joining". The peer reads from the peers that it knows with RequestEntries, which peers of
 zmq-raft answer too. If there is a snapshot, that comes first. After an interruption, it continues where its log ends.
@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 _TIMEOUT = 1.0
 _SEARCH_PAUSE = 0.05
 _PAUSE = 0.5
+#: A response with entries may take this many seconds to cross a slow link, unless another leader turns up.
+_TRANSFER_TIMEOUT = 120.0
 #: How often the progress is logged, in seconds.
 _REPORT_INTERVAL = 5.0
 #: The message ids of these requests are a counter, with one of these as the last byte. `RemotePeer` uses shorter ids.
@@ -40,6 +42,7 @@ _ENTRIES_MARK = 0xF0
 _LOG_INFO_MARK = 0xF1
 _CONFIG_MARK = 0xF2
 _REQUESTS_MARK = 0xF3
+_PROBE_MARK = 0xF4
 _ID_SIZE = 4
 
 
@@ -92,6 +95,13 @@ class CatchingUp:
         self._acknowledgements: list[list[bytes]] = []
         self._ask_at = -math.inf
         self._report_at = -math.inf
+        # Until when to wait for an overdue response, and how many have arrived.
+        self._transfer_until = -math.inf
+        self._responses = 0
+        # When the current pass over the new entries began, and when the last complete one did.
+        self._began_at = self._caught_up_at = -math.inf
+        #: How many bytes have arrived.
+        self.copied_size = 0
         #: The urls of the peers that the last answer has named, by id. A change replaces the whole dict.
         self.learned_urls: dict[str, str] = {}
         # What the peer that was asked has said: its configuration, the index of that, and its commit index. Peers of
@@ -124,6 +134,15 @@ class CatchingUp:
         """How much of the log has been read."""
         return CatchUpProgress(self._raft.commit_index, self._target_index, self._snapshot_progress)
 
+    def is_caught_up(self, now: float) -> bool:
+        """Return whether this is a learner that has all that the leader had applied a moment ago."""
+        return self._raft.role is Role.LEARNER and now < self._caught_up_at + 3 * _TIMEOUT
+
+    def link_lost(self, peer_id: str, now: float) -> None:
+        """Note that the connection to a peer has ended, and with it the responses on their way."""
+        if peer_id == self._asked:
+            self._transfer_until, self._ask_at = -math.inf, min(self._ask_at, now + _SEARCH_PAUSE)
+
     @staticmethod
     def is_answer(frames: Sequence[bytes]) -> bool:
         """Return whether this is the reply to a request of this class."""
@@ -132,14 +151,20 @@ class CatchingUp:
             _LOG_INFO_MARK,
             _CONFIG_MARK,
             _REQUESTS_MARK,
+            _PROBE_MARK,
         )
 
     def next_messages(self, peer_ids: Sequence[str], now: float) -> list[tuple[str, list[bytes]]]:
         """Return the messages to send now, each with the id of its receiver. ``peer_ids`` may be asked."""
         messages, self._acknowledgements = self._acknowledgements, []
         if now >= self._ask_at and peer_ids:
-            self._begin(peer_ids)
             self._ask_at = now + _TIMEOUT
+            if now < self._transfer_until and self._asked in peer_ids:
+                # Asking again would send a large entry twice. Find out whether it is lost, or there is a new leader.
+                probe = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
+                return [(peer_id, [self._probe_id, *probe]) for peer_id in peer_ids]
+            self._begin(peer_ids)
+            self._began_at, self._transfer_until = now, -math.inf
             messages = self._questions()
         return [(self._asked, frames) for frames in messages]
 
@@ -170,8 +195,8 @@ class CatchingUp:
         secret = self._settings.secret
         requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
         return [
-            *([[self._id(_REQUESTS_MARK), *requests]] if self._wants_requests else []),
             [self._id(_LOG_INFO_MARK), *Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)],
+            *([[self._id(_REQUESTS_MARK), *requests]] if self._wants_requests else []),
             [
                 self._id(_CONFIG_MARK),
                 *Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True),
@@ -181,10 +206,22 @@ class CatchingUp:
     def _id(self, mark: int) -> bytes:
         return bytes((self._counter, 0, 0, mark))
 
+    @property
+    def _probe_id(self) -> bytes:
+        """Changes with each response, so that only a probe that has overtaken the next one counts."""
+        return bytes((self._counter, self._responses % 256, 0, _PROBE_MARK))
+
     def receive(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
         """Handle a reply. Raises RemoteProtocolError if it does not decode, or does not follow what has arrived."""
+        if frames[0][-1] == _PROBE_MARK:
+            is_leader = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])[0]
+            if frames[0] == self._probe_id and (is_leader or peer_id == self._asked):
+                self._hint, self._ask_at, self._transfer_until = peer_id, now, -math.inf
+            return
         if peer_id != self._asked or frames[0][:1] != self._message_id[:1]:
             return
+        self._responses += 1
+        self._transfer_until = now + _TRANSFER_TIMEOUT
         if frames[0][-1] == _LOG_INFO_MARK:
             self._target_index = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])[5]
         elif frames[0][-1] == _CONFIG_MARK:
@@ -196,13 +233,8 @@ class CatchingUp:
             self._receive_entries(peer_id, frames, now, wall_seconds)
 
     def _learn_peers(self, peer_id: str, frames: Sequence[bytes]) -> None:
-        _, leader_id, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
-        if cluster_id and leader_id is not None:
-            self._identities.adopt(cluster_id)
-        self._identities.heard(peer_id, cluster_id, None)
-        if self._identities.is_foreign(peer_id):
-            # Request nothing from it. The next peer is asked after the timeout.
-            return
+        _, _, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
+        self._identities.heard(peer_id, None if cluster_id is None else b"", is_answer=True)
         try:
             urls = ClusterConfiguration.from_value(value).urls
         except ValueError as error:
@@ -217,7 +249,7 @@ class CatchingUp:
         if status == constants.ENTRIES_NOT_LEADER:
             self._hint = value if isinstance(value, str) and value != peer_id else None
             self._raft.leader_hint = self._hint
-            self._ask_at = now + _SEARCH_PAUSE
+            self._ask_at, self._transfer_until = now + _SEARCH_PAUSE, -math.inf
             return
         self._raft.leader_hint = peer_id
         try:
@@ -228,16 +260,18 @@ class CatchingUp:
         except OutOfOrderError as error:
             raise RemoteProtocolError(str(error)) from error
         follows = True
+        self.copied_size += sum(map(len, rest))
         if isinstance(received.item, SnapshotChunk):
             follows = self._take_chunk(received.item, now, wall_seconds)
         elif received.item is not None:
             self._take_entries(received.item, now)
         self._ask_at = now + _TIMEOUT
         if received.restart or not follows:
-            self._hint, self._ask_at = peer_id, now
+            self._hint, self._ask_at, self._transfer_until = peer_id, now, -math.inf
         elif received.finished:
             # Everything that the leader has applied so far has arrived. Ask the same peer again later.
-            self._hint, self._ask_at = peer_id, now + _PAUSE
+            self._hint, self._ask_at, self._transfer_until = peer_id, now + _PAUSE, -math.inf
+            self._caught_up_at = self._began_at
         elif received.acknowledgement is not None:
             self._acknowledgements.append(self._request(received.acknowledgement))
         self._report(now)

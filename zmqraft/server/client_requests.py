@@ -87,6 +87,7 @@ class ClientRequests:
         dropped: Counter[str],
         limits: Limits,
         foreign_members: Callable[[], list[str]],
+        report: Callable[[float], tuple[str, int, bool]],
     ) -> None:
         self._raft = raft
         self.identities = identities
@@ -95,6 +96,8 @@ class ClientRequests:
         self._limits = limits
         self._clock = clock
         self._dropped = dropped
+        # Returns the last values of the response to a poll.
+        self._report = report
         self.last_applied = last_applied
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
@@ -503,15 +506,16 @@ class ClientRequests:
         peers = [list(peer) for peer in raft.configuration.urls.items()]
         values: list[object] = [raft.is_leader, raft.known_leader_id, peers]
         if is_peer is not None:
-            values.append(self.identities.cluster_id)
+            values.append(self.identities.bound_cluster_id)
         if is_peer and raft.is_configuration_known:
             values += [raft.configuration.to_value(), raft.configurations.current_index, raft.commit_index]
         self._reply(identity, message_id, Protocols.REQUEST_CONFIGURATION.encode_response(*values))
 
     def _request_log_info(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        _, _, is_ours = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
+        _, _, is_ours, is_poll = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
         raft = self._raft
-        reply = Protocols.REQUEST_LOG_STATUS.encode_response(
+        status = (dict(raft.configuration.consumers), self.compaction_waits_for) if is_ours else ()
+        reply = (Protocols.POLL if is_poll else Protocols.REQUEST_LOG_STATUS).encode_response(
             raft.is_leader,
             raft.known_leader_id,
             raft.current_term,
@@ -521,7 +525,7 @@ class ClientRequests:
             raft.log.last_index,
             self._log.snapshot.size,
             self._log.prune_index,
-            *((dict(raft.configuration.consumers), self.compaction_waits_for) if is_ours else ()),
+            *(self._report(now) if is_poll else status),
         )
         self._reply(identity, message_id, reply)
 

@@ -179,6 +179,8 @@ class Compactor:
 
     def tick(self, now: float) -> float:
         """Begin what is due. Returns when to call this again at the latest, unless there is a request before."""
+        if not self._engine.raft.is_admitted:
+            return math.inf  # It does not know the members, which belong in a snapshot.
         if self._job is None and (self._requests or now >= self._check_at):
             self._check_at = now + _CHECK_INTERVAL
             self._engine.compaction_waits(self._reason_to_wait())
@@ -380,6 +382,10 @@ class Compactor:
         return rest
 
     def _context_at(self, index: int) -> Generator[Callable[[], Any] | None, Any, SnapshotContext]:
+        at, configuration = self._engine.raft.configurations.base
+        if at == 0:
+            # A peer that has started without data learns the first members only when it is admitted.
+            self._base = (configuration, 0)
         configuration, at = configuration_at(index, self._log, self._base)
         peers: PeersValue | None = configuration.to_value()
         if configuration is self._base[0] and not self._engine.raft.is_configuration_known:

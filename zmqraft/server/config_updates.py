@@ -30,7 +30,7 @@ _NAME_SIZE_MAX = 100
 _Route = tuple[bytes, bytes]
 
 
-class _RefusedError(Exception):
+class ChangeRefusedError(Exception):
     """A new list of peers that is refused. ``name`` is the name that zmq-raft gives to such an error."""
 
     def __init__(self, name: str, message: str) -> None:
@@ -49,16 +49,16 @@ class ConfigChange:
 def change_to(current: ClusterConfiguration, value: object) -> ClusterConfiguration:
     """Return the joint configuration that leads from ``current`` to ``value``, the list of peers in a request.
 
-    Raises _RefusedError if the change is not allowed, with the names and messages of zmq-raft.
+    Raises ChangeRefusedError if the change is not allowed, with the names and messages of zmq-raft.
     """
     if not isinstance(value, (list, tuple)):
-        raise _RefusedError("TypeError", "peers must be an array")
+        raise ChangeRefusedError("TypeError", "peers must be an array")
     if not value:
-        raise _RefusedError("AssertionError", "at least one peer must be defined in a cluster")
+        raise ChangeRefusedError("AssertionError", "at least one peer must be defined in a cluster")
     peers = [_peer_of(item) for item in value]
     for position, what in enumerate(("id", "url")):
         if len({split_key(peer[position])[0] for peer in peers}) != len(peers):
-            raise _RefusedError("AssertionError", f"peer {what} must be unique")
+            raise ChangeRefusedError("AssertionError", f"peer {what} must be unique")
     ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
     urls = dict(current.peers)
     replaced = 0
@@ -66,15 +66,15 @@ def change_to(current: ClusterConfiguration, value: object) -> ClusterConfigurat
         place, key = split_key(url)
         # A member can get a key, or another one. Then its url may change, too.
         if (urls.get(peer_id, url) != url and not key) or ids.get(place, peer_id) != peer_id:
-            raise _RefusedError("AssertionError", "new peers must be consistent with current configuration")
+            raise ChangeRefusedError("AssertionError", "new peers must be consistent with current configuration")
         if not key and _has_keys((*current.peers, *peers)):
-            raise _RefusedError("Error", f"{url} needs the public key of the peer, like the others: {url}?key=...")
+            raise ChangeRefusedError("Error", f"{url} needs the public key of the peer, like the others: {url}?key=...")
         replaced += split_key(urls.get(peer_id, ""))[1] not in ("", key)
     if replaced > 1:
         # Members that miss the change would know no peer from which they could hear of it.
-        raise _RefusedError("Error", "only one member at a time can get another key")
+        raise ChangeRefusedError("Error", "only one member at a time can get another key")
     if urls == dict(peers):
-        raise _RefusedError("Error", "no change in cluster membership")
+        raise ChangeRefusedError("Error", "no change in cluster membership")
     return current.joint_with(tuple(peers))
 
 
@@ -85,30 +85,30 @@ def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
 def consumer_change(current: ClusterConfiguration, name: str, index: int | None) -> ClusterConfiguration:
     """Return the configuration after a consumer has asked for the entries after an index, or for none.
 
-    Raises _RefusedError if the request is not valid.
+    Raises ChangeRefusedError if the request is not valid.
     """
     if not 0 < len(name) <= _NAME_SIZE_MAX:
-        raise _RefusedError("Error", f"the name of a consumer must have 1 to {_NAME_SIZE_MAX} characters")
+        raise ChangeRefusedError("Error", f"the name of a consumer must have 1 to {_NAME_SIZE_MAX} characters")
     changed = current.with_consumer(name, index)
     if len(changed.consumers) > _CONSUMERS_MAX:
-        raise _RefusedError("Error", f"there are {_CONSUMERS_MAX} consumers already; remove those that are gone")
+        raise ChangeRefusedError("Error", f"there are {_CONSUMERS_MAX} consumers already; remove those that are gone")
     return changed
 
 
 def _peer_of(item: object) -> tuple[str, str]:
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
-        raise _RefusedError("TypeError", "a peer must be an array of its id and its url, two strings")
+        raise ChangeRefusedError("TypeError", "a peer must be an array of its id and its url, two strings")
     peer_id, url = item
     if not peer_id:
-        raise _RefusedError("AssertionError", "peer id must be a non-empty string")
+        raise ChangeRefusedError("AssertionError", "peer id must be a non-empty string")
     try:
         canonical = parse_url(url)
         if not url.lower().startswith("tcp://"):
             raise ConfigurationError(f"invalid url {shown(url)}: it must begin with tcp://")
     except ConfigurationError as error:
-        raise _RefusedError("AssertionError", f"peer url protocol must be tcp: {error}") from None
+        raise ChangeRefusedError("AssertionError", f"peer url protocol must be tcp: {error}") from None
     if not url.endswith(canonical[canonical.rindex(":") :]):
-        raise _RefusedError("AssertionError", f"peer url must be tcp://address:port, not {shown(url)}")
+        raise ChangeRefusedError("AssertionError", f"peer url must be tcp://address:port, not {shown(url)}")
     return peer_id, canonical.removesuffix(f"?key={NO_KEY}")
 
 
@@ -155,7 +155,7 @@ class ConfigUpdates:
 
     def _check_all_ours(self, what: str) -> None:
         if foreign := self._foreign_members():
-            raise _RefusedError("Error", f"{' and '.join(foreign)} may run zmq-raft, which does not know {what}")
+            raise ChangeRefusedError("Error", f"{' and '.join(foreign)} may run zmq-raft, which does not know {what}")
 
     def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a ConsumerUpdate message. Raises RemoteProtocolError."""
@@ -184,8 +184,8 @@ class ConfigUpdates:
         else:
             try:
                 change = make_change()
-            except _RefusedError as error:
-                self._answer((identity, request_id), constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
+            except ChangeRefusedError as error:
+                self._refuse((identity, request_id), error)
                 return
             if self._pending is not None or raft.is_changing:
                 self._answer((identity, request_id), constants.CONFIG_IN_PROGRESS)
@@ -199,6 +199,9 @@ class ConfigUpdates:
     def _answer(self, route: _Route, status: int, *value: object) -> None:
         self._reply(*route, Protocols.CONFIG_UPDATE.encode_response(status, *value))
 
+    def _refuse(self, route: _Route, error: ChangeRefusedError) -> None:
+        self._answer(route, constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
+
     def _wait(self, route: _Route, now: float) -> None:
         """Answer at once if the change is done, else let the client wait for `tick`."""
         if (index := self._done_index(route[1])) is not None:
@@ -209,9 +212,23 @@ class ConfigUpdates:
         self._waiting[route[1]] = route
         self.deadline = min(self.deadline, now + _ACCEPT_INTERVAL)
 
-    def take(self) -> ConfigChange | None:
-        """Return the change that the leader has to append now, if any, after the updates that it has taken before."""
-        pending, self._pending = self._pending, None
+    @property
+    def pending(self) -> ClusterConfiguration | None:
+        """The configuration that a client has asked for, until it is appended."""
+        return None if self._pending is None else self._pending.configuration
+
+    def take(self, may_begin: Callable[[ClusterConfiguration, float], bool], now: float) -> ConfigChange | None:
+        """Return the pending change once ``may_begin`` agrees. If that raises ChangeRefusedError, tell the client."""
+        pending = self._pending
+        if pending is None:
+            return None
+        try:
+            if not may_begin(pending.configuration, now):
+                return None
+        except ChangeRefusedError as error:
+            self._refuse(self._waiting.pop(pending.request_id), error)
+            pending = None
+        self._pending = None
         return pending
 
     def _done_index(self, request_id: bytes) -> int | None:
@@ -229,8 +246,6 @@ class ConfigUpdates:
 
     def tick(self, now: float) -> None:
         """Answer the clients whose change is done, and tell the others from time to time that it goes on."""
-        if not self._waiting:
-            return
         for request_id, route in list(self._waiting.items()):
             if (index := self._done_index(request_id)) is not None:
                 del self._waiting[request_id]

@@ -31,20 +31,23 @@ from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
 from zmqraft.server._commit_loop import split_entries
+from zmqraft.server.admission import Admission, load_record
 from zmqraft.server.catching_up import CatchingUp, CatchUpProgress
 from zmqraft.server.client_requests import ClientRequests
 from zmqraft.server.commit_loop import Intake, ReplyQueue
 from zmqraft.server.config_updates import ConfigChange
 from zmqraft.server.disk_room import DiskRoom
-from zmqraft.server.identities import Identities, recover_cluster_id
+from zmqraft.server.identities import NONCE_SIZE, Identities, Rejection, is_peer_connection, routing_id
 from zmqraft.server.leadership_transfer import LeadershipTransfer
 from zmqraft.server.peer_calls import LinkAction, PeerCalls
 from zmqraft.server.peer_requests import MESSAGE_ID_SIZE_MAX, PeerRequests
+from zmqraft.server.promotion import Promotion
 from zmqraft.server.recovery import open_raft
 from zmqraft.server.settings import Limits, Settings
 from zmqraft.server.short_turns import deadline_of, has_to_send, take_append, take_reply
 from zmqraft.server.snapshot_transfer import IncomingSnapshot
 from zmqraft.server.status import Counters, describe
+from zmqraft.server.survey import AdmissionRecord, Survey
 from zmqraft.server.unread_replies import UnreadReplies
 from zmqraft.server.wall_clock import WallClock
 
@@ -145,11 +148,18 @@ class Engine:
         self.log = log
         self._persistence = persistence
         self._on_message = on_message
-        self.raft = open_raft(settings, log, persistence, last_applied, now, random)
+        # A seeded ``random`` must not repeat an incarnation or a routing id in another process.
+        self._nonces = Random(run_id + random.randbytes(8))
+        self._stored_record = AdmissionRecord.decode(persistence.admission)
+        record = load_record(settings, log, persistence, self._nonces)
+        self.raft = open_raft(settings, log, persistence, last_applied, now, random, is_admitted=record.is_admitted)
         last_applied = max(last_applied, log.snapshot.index)
         #: The index up to which `take_committed` has returned entries.
         self.submitted_index = last_applied
-        self._identities = Identities(settings.id, recover_cluster_id(settings, log, persistence), run_id)
+        self._identities = Identities(settings.id, persistence.cluster_id, run_id)
+        self._survey = Survey(settings.secret)
+        self.admission = Admission(self.raft, settings, self._identities, self._survey, record, now)
+        self._promotion = Promotion(self.raft, settings, self._identities, self._survey)
         self._clock = WallClock()
         self._clients = ClientRequests(
             self.raft,
@@ -161,10 +171,13 @@ class Engine:
             self.dropped,
             self.limits,
             self.foreign_members,
+            self._report,
         )
         incoming = IncomingSnapshot(log)
-        self._peers = PeerRequests(self.raft, self._identities, incoming, self._install, self.limits)
-        self._calls = PeerCalls(self.raft, log, settings, self._identities, self._drop)
+        self._peers = PeerRequests(
+            self.raft, self._identities, incoming, self._install, self.limits, settings.message_size_max
+        )
+        self._calls = PeerCalls(self.raft, log, settings, self._identities, self._drop, self.limits)
         self._catching_up = CatchingUp(self.raft, incoming, settings, self._identities, self._install)
         self._room = DiskRoom(self.raft, log, settings)
         # Members that ran zmqraft when the snapshot was taken. After a restart, they may be down.
@@ -180,6 +193,9 @@ class Engine:
         self.link_urls: dict[str, str] = {}
         # What `link_urls` was made from.
         self._link_sources: tuple[object, ...] = ()
+        # The peers that are polled, and the cluster id in the routing ids of the links.
+        self._polled: dict[str, str] = {}
+        self._link_cluster_id = self._identities.cluster_id
         # What `take_changes` has reported.
         self._reported: tuple[object, ...] = (None, _NO_LEADER, None, {})
         # The entries that a leader has proposed in this turn, until they are written to the log.
@@ -212,7 +228,7 @@ class Engine:
         self._tick_at = -math.inf
         # This stores nothing yet: if the start still fails, perhaps because the port is in use, it must leave no trace
         # of the settings.
-        self._follow_peers()
+        self._follow_peers(now)
 
     # --- properties -------------------------------------------------------------------------------------------------
 
@@ -224,12 +240,23 @@ class Engine:
     @property
     def cluster_id(self) -> str | None:
         """The id of the cluster that this peer belongs to; None while it is unknown. See `identities`."""
-        return self._identities.cluster_id or None
+        return self._identities.bound_cluster_id or None
 
     @property
     def known_urls(self) -> dict[str, str]:
         """The urls of the members and of every other peer to which this one may have to send something, by id."""
-        return self.link_urls | self.raft.configuration.urls
+        return (self.raft.peer_urls if self.raft.is_leader else self.link_urls) | self.raft.configuration.urls
+
+    def learners(self, now: float) -> dict[str, str]:
+        """Return the urls of the peers that are about to become members, by id. Their keys may read the log."""
+        return self._promotion.candidates(self._clients.config_updates.pending, now)
+
+    def routing_id(self, peer_id: str) -> bytes:
+        """Return the ZeroMQ routing id for a new connection to a peer; see `identities`."""
+        return routing_id(self._nonces.randbytes(NONCE_SIZE), peer_id, self._identities.cluster_id)
+
+    def _report(self, now: float) -> tuple[str, int, bool]:
+        return self.admission.record.encode(), self._catching_up.copied_size, self._catching_up.is_caught_up(now)
 
     def members(self, now: float) -> list[tuple[str, str]]:
         """Return the (id, url) of everybody who may be a member, and a member twice if its url changes."""
@@ -272,15 +299,23 @@ class Engine:
         deadline = min(
             deadline_of(self.raft, self._calls.peers, now),
             self._clients.next_deadline(),
+            self._survey.deadline,
             self._sync_late_at if self._sync is not None and self._is_overtaken else math.inf,
         )
         if now < self._steady_until:
             return deadline
         return min(
             deadline,
-            self._catching_up.deadline if self.raft.role is Role.LEARNER else math.inf,
+            self._catching_up.deadline if self._log_sources() else math.inf,
             self._change_deadline(now),
         )
+
+    def _log_sources(self) -> list[str]:
+        """Return the peers from which a learner may copy the log."""
+        if self.raft.role is not Role.LEARNER:
+            return []
+        leader_id = self.admission.leader_id
+        return [peer_id for peer_id in self.link_urls if self.raft.is_admitted or peer_id == leader_id]
 
     def rests_until(self, now: float) -> float:
         """Return until when the host may leave the answers of other peers unread, or -inf if it must read them at once.
@@ -383,12 +418,21 @@ class Engine:
             self._report_stranger(frames, now)
         elif not message_type or not message_id:
             raise RemoteProtocolError("the message has no type or no id")
+        elif (rejection := self._rejection(identity, message_type)) is not None:
+            self._drop(rejection.value, None)
+            if is_peer_connection(identity):
+                response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
+                self._clients.replies.append([identity, message_id, *response])
+        elif message_type == constants.BOOTSTRAP:
+            refusal = self.admission.override(now)
+            response = Protocols.BOOTSTRAP.encode_response(refusal is None, refusal)
+            self._clients.replies.append([identity, message_id, *response])
         elif message_type == constants.DISK_NOTICE:
             self._room.receive_notice(frames[2:], now)
         elif PeerRequests.is_peer_type(message_type):
             reply = self._peers.handle(identity, message_id, frames[2:], entries, now, self._clock.latest)
             if reply is not None:
-                self._clients.replies.append([identity, message_id, *reply])
+                self._clients.replies.append([identity, *reply])
             self._after_step()
         elif not self._clients.handle(identity, message_id, frames[2:], now):
             if self._on_message is None:
@@ -402,6 +446,13 @@ class Engine:
                     self._drop("malformed message", error)
             else:
                 self._drop("too many unread replies", None)
+
+    def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
+        """Return why a request must not be handled, or None."""
+        rejection = self._identities.check(identity)
+        if rejection is not None or self.raft.is_admitted or message_type == constants.CAPABILITIES:
+            return rejection
+        return Rejection.NOT_ADMITTED if PeerRequests.is_peer_type(message_type) else None
 
     def deny(self, frames: Sequence[bytes], reason: str) -> None:
         """Refuse a message that the key of its sender does not allow. ``frames`` are its identity, its id and its type.
@@ -449,14 +500,21 @@ class Engine:
         stage = self._stage
         if frames and len(frames[0]) > MESSAGE_ID_SIZE_MAX:
             self._steady_until = -math.inf
-        if frames and self._catching_up.is_answer(frames):
-            try:
+        has_work = True
+        try:
+            if constants.REJECTED in frames[1:2]:
+                self._steady_until = -math.inf
+                self._calls.receive_rejection(peer_id, frames, now)
+            elif frames and self._survey.is_response(frames[0]):
+                self._survey.receive(peer_id, frames, now)
+                if (report := self._survey.reports.get(peer_id)) is not None:
+                    self.raft.removed.update(report.record.removed)
+            elif frames and self._catching_up.is_answer(frames):
                 self._catching_up.receive(peer_id, frames, now, self._clock.latest)
-            except RemoteProtocolError as error:
-                self._drop("malformed reply", error)
-            has_work = True
-        else:
-            has_work = self._calls.receive_reply(peer_id, frames, now)
+            else:
+                has_work = self._calls.receive_reply(peer_id, frames, now)
+        except RemoteProtocolError as error:
+            self._drop("malformed reply", error)
         self._after_step()
         return (
             has_work
@@ -465,6 +523,12 @@ class Engine:
             or self._clients.has_reads
             or self._stage != stage
         )
+
+    def link_lost(self, peer_id: str, now: float) -> None:
+        """Note that the connection to a peer has ended, and all that was queued for it is lost. A turn must follow."""
+        self._steady_until = -math.inf
+        self._calls.link_lost(peer_id, now)
+        self._catching_up.link_lost(peer_id, now)
 
     def held_up(self, now: float) -> None:
         """Note that this turn begins much later than `next_deadline` demanded. Its messages must have been received."""
@@ -581,7 +645,7 @@ class Engine:
         While every link is busy, it is better to collect more of them for one sync. Nothing else may be appended before
         the updates are taken, because their clients already wait for certain indexes.
         """
-        change = None if self.is_short else self._next_change()
+        change = None if self.is_short else self._next_change(now)
         self._is_collecting = change is None and self._transfer is None and not self._calls.has_way_out(now)
         if self._is_collecting:
             return
@@ -596,14 +660,21 @@ class Engine:
         if self._transfer is not None:
             self._clients.hold()
 
-    def _next_change(self) -> ConfigChange | None:
+    def _next_change(self, now: float) -> ConfigChange | None:
         """Return the configuration that a leader has to append next: the end of a change, or the start of a new one."""
+        updates = self._clients.config_updates
         if self.raft.wants_final_configuration:
-            # Take the time from the log and not from a clock: peers forget request ids by the times in the log.
-            seconds = self.log.request_index.newest_seconds or 0
-            request_id = seconds.to_bytes(4, "big") + self._random.randbytes(constants.REQUEST_ID_SIZE - 4)
-            return ConfigChange(self.raft.configuration.final, request_id)
-        return self._clients.config_updates.take()
+            configuration = self.raft.configuration.final
+        elif updates.pending is not None:
+            return None if self._clients.is_holding else updates.take(self._promotion.may_begin, now)
+        elif self._transfer is None and (promotion := self._promotion.next_change(now)) is not None:
+            configuration = promotion
+        else:
+            return None
+        # Take the time from the log and not from a clock: peers forget request ids by the times in the log.
+        seconds = self.log.request_index.newest_seconds or 0
+        request_id = seconds.to_bytes(4, "big") + self._random.randbytes(constants.REQUEST_ID_SIZE - 4)
+        return ConfigChange(configuration, request_id)
 
     def _append_change(self, change: ConfigChange, now: float) -> None:
         """Append a configuration. It counts at once (section 6 of the paper); `finish_turn` syncs it."""
@@ -618,7 +689,7 @@ class Engine:
         )
         logger.info("%s: the configuration at %d is %s", self.settings.id, index, change.configuration.to_value())
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
-        self._calls.follow(self.link_urls)
+        self._calls.follow([*self._calls.peers])
         self._write_log()
 
     def _write_unwritten(self) -> None:
@@ -649,7 +720,10 @@ class Engine:
             self.is_short = not self._calls.has_repeated
             if self.is_short:
                 return actions
-        self._follow_configuration()
+        if not self.raft.is_admitted:
+            self._maybe_admit(now)
+        self._follow_cluster_id(actions, now)
+        self._follow_configuration(now)
         if self._clients.is_holding and self._transfer is None:
             self._release(now)
         self._clients.tick(now)
@@ -658,8 +732,9 @@ class Engine:
         if self._transfer is None or not self._transfer.is_silent:
             self._calls.send(actions, now, entries_only=False)
             self._calls.ask(actions, now)
+            actions += self._survey.poll(self._polled, now)
             if self._catching_up.is_needed(now):
-                for peer_id, frames in self._catching_up.next_messages(list(self.link_urls), now):
+                for peer_id, frames in self._catching_up.next_messages(self._log_sources(), now):
                     actions.append(LinkAction(peer_id, (frames, None), keep=True))
         self._steady_until = self._next_full_turn(now)
         return actions
@@ -675,13 +750,18 @@ class Engine:
             or raft.role is Role.LEARNER
             or (raft.role is Role.CANDIDATE and self.settings.keys is not None)
             or not raft.is_configuration_known
-            or not self._identities.cluster_id
+            or self._identities.cluster_id != self._identities.bound_cluster_id
             or (raft.leader_id is not None and raft.leader_id not in raft.configuration)
             or (raft.is_leader and (raft.is_changing or raft.is_removed or raft.leaving))
             or clients.config_updates.deadline < math.inf
         ):
             return -math.inf
-        return min(now + _IDLE_FACTOR * self.limits.short_turns_s, clients.next_deadline(), self._calls.next_question())
+        return min(
+            now + _IDLE_FACTOR * self.limits.short_turns_s,
+            clients.next_deadline(),
+            self._calls.next_question(),
+            self._survey.deadline,
+        )
 
     @property
     def syncs_in_background(self) -> bool:
@@ -789,7 +869,7 @@ class Engine:
             or self._sync is not None
             or self._is_collecting
             or clients.has_reads
-            or now >= clients.next_deadline()
+            or now >= min(clients.next_deadline(), self._survey.deadline)
             or not self._calls.knows_all
         ):
             return None
@@ -914,12 +994,16 @@ class Engine:
         """React to a new role or term before the next input: it ends the requests and promises of the old one."""
         role, term, leader_id = self.raft.role, self.raft.current_term, self.raft.leader_id
         stage = (role, term, self.raft.in_pre_vote)
-        if (stage, leader_id) != (self._stage, self._leader_id) or self.raft.configuration is not self._configuration:
+        if (
+            (stage, leader_id) != (self._stage, self._leader_id)
+            or self.raft.configuration is not self._configuration
+            or self._identities.cluster_id != self._link_cluster_id
+        ):
             self._leader_id = leader_id
             self._steady_until = -math.inf
         if stage == self._stage:
             return
-        was, _, was_in_pre_vote = self._stage
+        was = self._stage[0]
         self._stage = stage
         # The entries that this sync covers may get truncated. `finish_turn` syncs again, after it.
         self._sync = None
@@ -928,18 +1012,41 @@ class Engine:
             logger.info("%s: asking for votes in term %d: %s", self.settings.id, term, self.raft.reason)
         if role is Role.LEARNER and was is not Role.LEARNER:
             logger.warning("%s: this peer was removed from the cluster: stop it, or add it again", self.settings.id)
-        has_won_pre_vote = was_in_pre_vote and role is Role.CANDIDATE and not self.raft.in_pre_vote
-        self._calls.role_changed(has_won=role is Role.LEADER or has_won_pre_vote)
+        self._calls.role_changed(was_leader=was is Role.LEADER)
         if was is Role.LEADER:
             self._leave_at = math.inf
             self.counters.leadership_lost()
             self._clients.leadership_lost()
 
+    def _maybe_admit(self, now: float) -> None:
+        """Admit this peer if that is safe. The mark is cleared last, so after a crash in between it starts over."""
+        grant = self.admission.decide(now)
+        if grant is not None:
+            self.raft.admit(grant.term, grant.configuration, now)
+            self._after_step()
+            self._store_vote()
+            self._store_configuration(self.raft.configuration)
+            self.admission.complete(grant)
+            self._store_vote()
+
+    def _follow_cluster_id(self, actions: list[LinkAction], now: float) -> None:
+        """Make the cluster id binding after the first commit, and keep the routing ids up to date."""
+        identities = self._identities
+        if identities.cluster_id and not identities.is_bound and self.raft.commit_index:
+            self._persistence.update_cluster_id(identities.cluster_id)
+            identities.is_bound = True
+        if identities.cluster_id != self._link_cluster_id:
+            self._link_cluster_id = identities.cluster_id
+            for peer_id in self.link_urls:
+                actions.append(LinkAction(peer_id, None))
+                self.link_lost(peer_id, now)
+
     def _store_vote(self) -> None:
-        raft, stored, cluster_id = self.raft, self._persistence, self._identities.cluster_id
-        # The cluster id comes first, so that no vote or entry is ever stored without it.
-        if cluster_id != (stored.cluster_id or ""):
-            stored.update_cluster_id(cluster_id)
+        raft, stored, record = self.raft, self._persistence, self.admission.record
+        # The record comes first: a term or an entry without it would look like the data of an admitted peer.
+        if record is not self._stored_record and record != self._stored_record:
+            stored.update_admission(record.encode())
+        self._stored_record = record
         if (raft.current_term, raft.voted_for) != (stored.current_term, stored.voted_for):
             stored.update_vote(raft.current_term, raft.voted_for)
 
@@ -961,26 +1068,28 @@ class Engine:
                     raise TypeError(f"entries must be an EntryBatch, not {type(entries).__name__}")
                 self.log.append(entries)
 
-    def _follow_configuration(self) -> None:
+    def _follow_configuration(self, now: float) -> None:
         """Update the state file and the links from the configuration in the log, which is synced."""
         configuration = self.raft.configuration
-        if configuration is not self._configuration:
+        if configuration is not self._configuration and self.raft.is_admitted:
             self._store_configuration(configuration)
             self._configuration = configuration
-        self._follow_peers()
+        self._follow_peers(now)
 
-    def _follow_peers(self) -> None:
+    def _follow_peers(self, now: float) -> None:
         """Keep a link to every peer to which this one may have to send something."""
-        learned = self._catching_up.learned_urls
-        sources = (self.raft.configuration, len(self.raft.leaving), learned)
+        raft = self.raft
+        polled = self.learners(now) if raft.is_leader else {} if raft.is_admitted else self.admission.urls
+        polled.pop(raft.id, None)
+        # A learner's own configuration may be so old that only peers it has learned of are left.
+        learned = self._catching_up.learned_urls if raft.role is Role.LEARNER else {}
+        sources = (raft.configuration, len(raft.leaving), learned, polled)
         if sources == self._link_sources:
             return
-        self._link_sources = sources
-        self.link_urls = self.raft.peer_urls
-        if self.raft.role is Role.LEARNER:
-            # Its own configuration may be so old that only peers it has learned of are left.
-            self.link_urls = {id: url for id, url in learned.items() if id != self.raft.id} | self.link_urls
-        self._calls.follow(self.link_urls)
+        self._link_sources, self._polled = sources, polled
+        urls = {id: url for id, url in learned.items() if id != raft.id} | raft.peer_urls
+        self._calls.follow(urls)
+        self.link_urls = urls | polled
 
     def _store_configuration(self, configuration: ClusterConfiguration) -> None:
         """Copy the configuration from the log to the state file, for zmq-raft and for the time after a compaction.

@@ -1,120 +1,154 @@
-"""Tracks to which cluster each peer belongs, so that clusters that reach each other by mistake stay apart.
+"""Checks that a request has reached the peer, and the cluster, for which it was meant.
 
-The id of a cluster is derived from its secret and its first list of members. Without it, two peers that start with
-different lists could elect two leaders, each with a majority of its own list. Peers and data directories of zmq-raft
-have no id, and count as members of any cluster with their secret. See docs/protocol.md, "Cluster ids".
+An address proves nothing: DNS records go stale, and machines swap IP addresses. So a peer writes the intended receiver
+and its own cluster id into the ZeroMQ routing id of each connection. The receiver sees that id with every message,
+however often libzmq has reconnected, and rejects what was meant for somebody else. zmq-raft treats routing ids as
+opaque, so it neither minds nor checks them. See docs/protocol.md, "Identities".
 """
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import logging
 from collections import OrderedDict
-from collections.abc import Iterable
 from dataclasses import dataclass
 
-from zmqraft.api import LogBase, PersistenceBase
-from zmqraft.protocol import encode_json
-from zmqraft.protocol.url import split_key
-from zmqraft.server.settings import Settings
-
-__all__ = ["Identities", "cluster_id_of", "recover_cluster_id"]
+__all__ = ["Identities", "Rejection", "cluster_of", "is_peer_connection", "routing_id"]
 
 logger = logging.getLogger(__name__)
 
+#: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
+_PREFIX = b"\xffzqr"
+NONCE_SIZE = 8
+_RECEIVER = slice(12, 20)
+_SIZE_MAX = 28
 #: What a peer says about itself is ignored if it is longer than this, because anybody can say anything.
 _NAMES_SIZE_MAX = 1000
-#: At most this many peers and connections are remembered. Those that were silent for longest are forgotten.
+#: At most this many peers are remembered. Those that were silent for longest are forgotten.
 _PEERS_MAX = 64
-_CONNECTIONS_MAX = 256
+#: A rejection describes a link for this many seconds. A problem that lasts causes another one before then.
+_REJECTION_TTL = 2.0
 
 
-def cluster_id_of(secret: bytes, peers: Iterable[tuple[str, str]]) -> str:
-    """Return the id of the cluster that starts with these members, (id, url) each: 16 hexadecimal digits.
+class Rejection(enum.StrEnum):
+    """Why a peer has rejected the request of another one."""
 
-    Keys do not count, because they may be replaced before the last member starts for the first time.
-    """
-    members = encode_json(sorted([peer_id, split_key(url)[0]] for peer_id, url in peers))
-    return hashlib.sha256(hashlib.sha256(secret).digest() + members).hexdigest()[:16]
+    WRONG_PEER = "wrong peer"
+    WRONG_CLUSTER = "wrong cluster"
+    NOT_ADMITTED = "not admitted"
 
 
-def recover_cluster_id(settings: Settings, log: LogBase, persistence: PersistenceBase) -> str | None:
-    """Return the id of the cluster to which a peer's data belongs, or None while it is unknown.
+def _digest(peer_id: str) -> bytes:
+    return hashlib.sha256(peer_id.encode()).digest()[: _RECEIVER.stop - _RECEIVER.start]
 
-    If the log of a member is empty, it has promised nothing yet, so the id follows from the configured peers. A peer
-    that joins takes the id of the cluster whose log it reads.
-    """
-    if log.last_index > 0 or settings.own_address is None:
-        return persistence.cluster_id
-    return cluster_id_of(settings.secret, settings.peer_urls)
+
+def routing_id(nonce: bytes, receiver_id: str, cluster_id: str) -> bytes:
+    """Return the routing id of a connection to a peer. ``nonce`` has `NONCE_SIZE` bytes and makes it unique."""
+    return _PREFIX + nonce + _digest(receiver_id) + bytes.fromhex(cluster_id)
+
+
+def is_peer_connection(identity: bytes) -> bool:
+    """Return whether a routing id belongs to a zmqraft peer, and not to a client or a zmq-raft peer."""
+    return identity.startswith(_PREFIX)
+
+
+def cluster_of(identity: bytes) -> str:
+    """Return the cluster id in a routing id, or "" if it has none."""
+    return identity[_RECEIVER.stop :].hex() if is_peer_connection(identity) and len(identity) == _SIZE_MAX else ""
 
 
 @dataclass(slots=True)
 class _Peer:
-    """What is known about a peer: the cluster at its url, and the random ids of its last two processes."""
+    """What is known about the process that runs as another peer."""
 
-    cluster_id: str = ""
+    #: Whether it runs zmqraft. None until it was heard.
+    is_ours: bool | None = None
     run_id: bytes = b""
-    #: Whether it has last said anything about itself. Peers of zmq-raft do not.
-    is_ours: bool = False
     previous_run_id: bytes = b""
-    #: Whether there is a new process that has not answered a question yet.
+    #: Whether there is a new process that has not responded to a request yet.
     is_new_run: bool = False
-    #: Which problems were logged: that the peer belongs to another cluster, and that two processes run as this peer.
-    is_foreign_reported: bool = False
+    #: Whether it was logged that two processes run as this peer.
     is_copy_reported: bool = False
+    #: The last rejection from its address, the id of the peer that sent it, and when.
+    rejection: tuple[Rejection, str] | None = None
+    rejected_at: float = 0.0
 
 
 class Identities:
-    """What this peer tells other peers about itself, and what they have told."""
+    """Who this peer is, and what the others have said about themselves."""
 
     def __init__(self, peer_id: str, cluster_id: str | None, run_id: bytes) -> None:
-        """``run_id`` is random for each process."""
+        """``cluster_id`` is the binding one, if any. ``run_id`` is random for each process."""
         self.peer_id = peer_id
-        #: Empty while it is unknown.
+        #: Empty while it is unknown, and in a cluster that zmq-raft has founded.
         self.cluster_id = cluster_id or ""
+        #: The id is binding once this peer knows of a commit. Until then, founders may disagree about it.
+        self.is_bound = cluster_id is not None
         self.run_id = run_id
+        self._digest = _digest(peer_id)
         self._peers: OrderedDict[str, _Peer] = OrderedDict()
-        # The cluster of each sender of requests, by connection. The peer id would not do: a peer of another cluster may
-        # have the id of a member of this one.
-        self._connections: OrderedDict[bytes, str] = OrderedDict()
 
-    def heard(
-        self, peer_id: str, cluster_id: str | None, run_id: bytes | None, *, connection: bytes | None = None
-    ) -> None:
-        """Note what a peer says about itself, in a request over ``connection``, or in a reply if that is None.
+    @property
+    def bound_cluster_id(self) -> str:
+        """The cluster id if it is binding, else ""."""
+        return self.cluster_id if self.is_bound else ""
 
-        Peers of zmq-raft say nothing, so ``cluster_id`` and ``run_id`` are None.
-        """
-        if len(peer_id) + len(cluster_id or "") + len(run_id or b"") > _NAMES_SIZE_MAX:
+    def adopt(self, cluster_id: str) -> None:
+        """Take the cluster id that comes with a leader's log, unless this peer's own is binding."""
+        if not self.is_bound:
+            self.cluster_id = cluster_id
+
+    def check(self, identity: bytes) -> Rejection | None:
+        """Return why requests with this routing id must be rejected, or None."""
+        if not is_peer_connection(identity):
+            return None
+        if self.is_bound and cluster_of(identity) not in ("", self.cluster_id):
+            return Rejection.WRONG_CLUSTER
+        return None if identity[_RECEIVER] == self._digest else Rejection.WRONG_PEER
+
+    def rejected(self, peer_id: str, rejection: Rejection, responder_id: str, now: float) -> None:
+        """Note that ``responder_id`` has rejected a request for ``peer_id``, and log it unless that is old news."""
+        peer = self._peer(peer_id)
+        is_new = peer.rejection != (rejection, responder_id)
+        peer.rejection, peer.rejected_at = (rejection, responder_id), now
+        if is_new and rejection is Rejection.WRONG_PEER:
+            logger.warning(
+                "%s: the address of peer %r leads to peer %r. If this lasts, check DNS and the list of peers",
+                self.peer_id,
+                peer_id,
+                responder_id,
+            )
+        elif is_new and rejection is Rejection.WRONG_CLUSTER:
+            logger.warning(
+                "%s: the address of peer %r leads to another cluster. Check the address, and both data directories",
+                self.peer_id,
+                peer_id,
+            )
+
+    def rejections(self, now: float) -> dict[str, tuple[Rejection, str]]:
+        """Return the current rejections and who sent each, by the id of the intended receiver."""
+        return {
+            peer_id: peer.rejection
+            for peer_id, peer in self._peers.items()
+            if peer.rejection is not None and now < peer.rejected_at + _REJECTION_TTL
+        }
+
+    def heard(self, peer_id: str, run_id: bytes | None, *, is_answer: bool) -> None:
+        """Note the run id in a request or a response of a peer. zmq-raft peers have none."""
+        if len(peer_id) + len(run_id or b"") > _NAMES_SIZE_MAX:
             return
+        peer = self._peer(peer_id)
+        peer.is_ours = run_id is not None
+        if run_id:
+            self._heard_run(peer_id, peer, run_id, is_answer=is_answer)
+
+    def _peer(self, peer_id: str) -> _Peer:
         peer = self._peers.setdefault(peer_id, _Peer())
         self._peers.move_to_end(peer_id)
         if len(self._peers) > _PEERS_MAX:
             self._peers.popitem(last=False)
-        peer.is_ours = cluster_id is not None
-        cluster_id = cluster_id or ""
-        if connection is None:
-            peer.cluster_id = cluster_id
-        else:
-            self._connections[connection] = cluster_id
-            self._connections.move_to_end(connection)
-            if len(self._connections) > _CONNECTIONS_MAX:
-                self._connections.popitem(last=False)
-        if self._is_other(cluster_id) and not peer.is_foreign_reported:
-            peer.is_foreign_reported = True
-            logger.warning(
-                "%s: refusing peer %r, which belongs to another cluster (%s, this one is %s): the two were first "
-                "started with different lists of peers, or one has the wrong data directory. Peers that begin a "
-                "cluster need the same list; one that is to join this cluster needs an empty data directory and a list "
-                "without itself",
-                self.peer_id,
-                peer_id,
-                cluster_id,
-                self.cluster_id,
-            )
-        if run_id and not self._is_other(cluster_id):
-            self._heard_run(peer_id, peer, run_id, is_answer=connection is None)
+        return peer
 
     def _heard_run(self, peer_id: str, peer: _Peer, run_id: bytes, *, is_answer: bool) -> None:
         """Detect two processes that run as the same peer.
@@ -136,9 +170,6 @@ class Identities:
         if is_answer:
             peer.is_new_run = False
 
-    def _is_other(self, cluster_id: str) -> bool:
-        return "" not in (cluster_id, self.cluster_id) and cluster_id != self.cluster_id
-
     @property
     def copies(self) -> list[str]:
         """The peers of which two processes have been running at the same time."""
@@ -149,24 +180,7 @@ class Identities:
         peer = self._peers.get(peer_id)
         return None if peer is None else peer.is_ours
 
-    def is_foreign(self, peer_id: str) -> bool:
-        """Return whether another cluster answers at the url of a peer."""
-        peer = self._peers.get(peer_id)
-        return peer is not None and self._is_other(peer.cluster_id)
-
-    def is_foreign_connection(self, connection: bytes) -> bool:
-        """Return whether the requests over a connection come from another cluster."""
-        return self._is_other(self._connections.get(connection, ""))
-
-    def cluster_of(self, connection: bytes) -> str:
-        """Return the id of the cluster from which requests come over a connection; empty while it is unknown."""
-        return self._connections.get(connection, "")
-
     def is_new_run(self, peer_id: str) -> bool:
         """Return whether a peer seems to have a new process, or a second one. Its answer to a question tells which."""
         peer = self._peers.get(peer_id)
         return peer is not None and peer.is_new_run
-
-    def adopt(self, cluster_id: str) -> None:
-        """Join the cluster whose log this peer reads or gets, unless it belongs to one already."""
-        self.cluster_id = self.cluster_id or cluster_id

@@ -32,6 +32,7 @@ from zmqraft.server.compaction import configuration_at, pieces_of
 from zmqraft.server.recovery import recover_configurations
 from zmqraft.server.settings import DataSettings, Settings
 from zmqraft.server.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
+from zmqraft.server.survey import AdmissionRecord
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, StatePersistence, lock_directory
 from zmqraft.storage.failure import describe
 from zmqraft.storage.log_directory import LogDirectory
@@ -367,6 +368,7 @@ def _carry_out(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recove
         state.update_peers(peers, request_id, index)
         # This peer has written an entry of this term by itself, so no other peer may get its vote for the term.
         state.update_vote(plan.term, settings.id)
+        state.update_admission(replace(AdmissionRecord.decode(state.admission), is_admitted=True).encode())
     return Recovery(index, plan.term, True, copies)
 
 

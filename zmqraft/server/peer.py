@@ -28,7 +28,7 @@ import zmqraft
 from zmqraft._accel import EXTENSIONS, PURE_REASON, REFUSED
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, SnapshotBase, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
-from zmqraft.constants import ENTRY_HEADER_SIZE, OWN_APPEND_SIZE_MAX, PEER_STATUS, REQUEST_BROADCAST_URL
+from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL
 from zmqraft.core.raft import Role
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
@@ -73,8 +73,6 @@ logger = logging.getLogger(__name__)
 _DRAIN_MAX = 4096
 #: Once a client has sent this many malformed messages within `_CONNECTIONS_INTERVAL`, its connection is closed.
 _MALFORMED_MAX = 16
-#: Room for the other frames of a message with entries, in bytes: the secret, ids and numbers.
-_MESSAGE_HEAD_SIZE_MAX = 64 * 1024
 #: At most this many replies wait for a slow client. Further ones are dropped, and the client asks again.
 _ROUTER_SNDHWM = 16384
 #: When a peer is closed, its last replies get this long to leave.
@@ -581,12 +579,7 @@ class _PeerThread:
         self._count_at = -math.inf
         #: For other threads, which must not read the request index while this one changes it.
         self.prune_index = log.prune_index
-        # The largest messages contain entries: either one of any size, or several up to one of the other two limits.
-        # Packed entries also have a table of 4 bytes for each, and the smallest entry has 21.
-        self._message_size_max = _MESSAGE_HEAD_SIZE_MAX + max(
-            settings.max_log_entry_data_size + ENTRY_HEADER_SIZE,
-            5 * max(settings.peer_msg_data_size, OWN_APPEND_SIZE_MAX) // 4,
-        )
+        self._message_size_max = settings.message_size_max
 
     # --- from any thread --------------------------------------------------------------------------------------------
 
@@ -943,8 +936,9 @@ class _PeerThread:
             self._peer.emit("leader", raft.known_leader_id, raft.reason)
         if changes.links or changes.role:
             self._match_links()
-        if changes.configuration:
+        if changes.configuration or changes.links:
             self._follow_members()
+        if changes.configuration:
             self._peer.emit("config", raft.configuration)
         if changes.role:
             self._state_machine.role_changed(raft.role.value, raft.current_term)
@@ -958,6 +952,7 @@ class _PeerThread:
             keys, members = self._access.keys, {*self.engine.members(time.monotonic())}
             is_member = any(peer_id == self._settings.id for peer_id, _ in members)
             keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
+            keys.learners = self._settings.keys_of(self.engine.learners(time.monotonic()).items())
             self._access.follow_members()
             moved, configuration = self._settings.moved_urls, self.engine.raft.configuration
             if moved and not configuration.is_joint:

@@ -3,6 +3,9 @@
 See docs/protocol.md, "Between peers"; `peer_requests` answers them. What to send is decided only when there is room on
 the connection to a peer, so it is always the newest. Whatever zmq-raft does not know goes only to peers that have said
 that they are ours.
+
+An overdue response usually means a slow link or disk, where a retry only makes things worse. So a zmqraft follower gets
+pings instead, and a request is sent again only when it is known to be lost. zmq-raft peers get retries with backoff.
 """
 
 from __future__ import annotations
@@ -22,16 +25,19 @@ from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
 from zmqraft.protocol.packing import pack, pack_updates
-from zmqraft.server.identities import Identities
+from zmqraft.server.fragments import OutgoingFragments
+from zmqraft.server.identities import Identities, Rejection
 from zmqraft.server.remote_peer import Message, RemotePeer
-from zmqraft.server.settings import Settings
+from zmqraft.server.settings import Limits, Settings
 from zmqraft.server.snapshot_transfer import OutgoingSnapshot
 
 __all__ = ["LinkAction", "PeerCalls"]
 
-#: The message ids of questions for capabilities and for the configuration. The ids of requests are shorter.
+#: The ids of the messages that `RemotePeer` does not track. Those of its requests are shorter.
 _CAPABILITIES_ID = b"\xff\xff\xff\xff"
 _CONFIG_ID = b"\xff\xff\xff\xfe"
+_PING_ID = b"\xff\xff\xff\xfd"
+_FRAGMENT_ID = b"\xff\xff\xff\xfc"
 #: The message id of a notice, which gets no reply.
 _NOTICE_ID = b"\0"
 #: How often other peers are asked for the configuration, in seconds.
@@ -40,8 +46,13 @@ _CONFIG_RETRY = 1.0
 _NAMED_DURATION = 60.0
 #: How long a snapshot waits for a peer to answer whether it is ours, in seconds.
 _CAPABILITIES_PATIENCE = 0.15
-#: How often this peer introduces itself to one that does not answer, in seconds.
-_INTRODUCTION_INTERVAL = 0.5
+#: A connection is replaced if responses are overdue for this many seconds. The kernel notices most dead connections
+#: by itself, but not those behind a proxy.
+_SILENCE_TIMEOUT = 2.5
+#: A connection that leads to the wrong peer is replaced at most this often, in seconds.
+_REDIAL_INTERVAL = 0.5
+#: A large request to a zmq-raft peer gets the time that it needs at this many bytes per second.
+_BANDWIDTH_MIN = 1_000_000
 #: How many bytes of its program's updates a follower passes on in one message. A single update may be larger.
 _FORWARD_SIZE_MAX = 256 * 1024
 #: After this many repetitions, a snapshot starts anew: another program may be running at the peer's url by now.
@@ -70,6 +81,7 @@ class PeerCalls:
         settings: Settings,
         identities: Identities,
         drop: Callable[[str, Exception | None], None],
+        limits: Limits,
     ) -> None:
         """``drop`` is called for every reply that does not count, with the reason."""
         self._raft = raft
@@ -77,11 +89,13 @@ class PeerCalls:
         self._settings = settings
         self._identities = identities
         self._drop = drop
+        self._limits = limits
         #: The other peers, by id.
         self.peers: dict[str, RemotePeer] = {}
         # The peers to connect to again in the next turn, and those to which something was sent in this one.
         self._resets: list[str] = []
         self._sent_to: set[str] = set()
+        self._redial_at: dict[str, float] = {}
         #: Whether to ask all peers who they are until they have answered, even if this one does not lead.
         self.must_know_all = False
         # The updates that wait for their way to the leader. While it has not answered, the next ones gather.
@@ -96,6 +110,7 @@ class PeerCalls:
         self._named_members: Sequence[tuple[str, str]] = ()
         self._named_until = -math.inf
         self._votes_resend = settings.rpc_timeout / 1000
+        self._ping_interval = settings.append_entries_heartbeat_interval / 1000
         self._appends_resend = (
             settings.append_entries_rpc_timeout_min / 1000,
             settings.append_entries_rpc_timeout_max / 1000,
@@ -138,27 +153,52 @@ class PeerCalls:
         for peer_id in peer_ids:
             peer, progress = self.peers.get(peer_id), self._raft.progress.get(peer_id)
             if peer is None:
-                self.peers[peer_id] = RemotePeer(peer_id, progress)
+                self.peers[peer_id] = RemotePeer(peer_id, self._limits.fragment_size_min, progress)
             elif peer.progress is not progress:
                 self._start_anew(peer)
 
-    def role_changed(self, *, has_won: bool) -> None:
+    def role_changed(self, *, was_leader: bool) -> None:
         """Start anew with all peers in a new role or term.
 
-        A candidate that ``has_won`` the election, or the pre-vote before it, keeps its connections, because the missing
-        replies do no harm.
+        A former leader drops the entries that are still queued. Others keep their connections: on a long link, a
+        handshake takes longer than an election.
         """
         self._forwarded.clear()
         for peer in list(self.peers.values()):
-            self._start_anew(peer, reconnects=not has_won)
+            self._start_anew(peer, reconnects=was_leader)
 
     def _start_anew(self, peer: RemotePeer, *, reconnects: bool = True) -> RemotePeer:
         if peer.outstanding and reconnects:
             self._resets.append(peer.id)
-        self.peers[peer.id] = RemotePeer(peer.id, self._raft.progress.get(peer.id), peer)
+        self.peers[peer.id] = RemotePeer(
+            peer.id, self._limits.fragment_size_min, self._raft.progress.get(peer.id), peer
+        )
         return self.peers[peer.id]
 
+    def link_lost(self, peer_id: str, now: float) -> None:
+        """Note that the connection to a peer has ended. Another process may be behind the next one."""
+        if (peer := self.peers.get(peer_id)) is not None:
+            peer.doubt()
+            peer.lost(now)
+            peer.silent_since = math.inf
+
     # --- replies ----------------------------------------------------------------------------------------------------
+
+    def receive_rejection(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
+        """Handle a `Protocols.REJECTION` from the address of a peer. Raises RemoteProtocolError."""
+        _, reason, responder_id = Protocols.REJECTION.decode_response(frames[1:])
+        if reason not in [*Rejection]:
+            raise RemoteProtocolError(f"unknown rejection {reason[:100]!r}")
+        self._identities.rejected(peer_id, Rejection(reason), responder_id[:100], now)
+        if reason != Rejection.NOT_ADMITTED:
+            if now >= self._redial_at.get(peer_id, now):
+                # The name may resolve to another address by now.
+                self._redial_at[peer_id] = now + _REDIAL_INTERVAL
+                self._resets.append(peer_id)
+                self.link_lost(peer_id, now)
+        elif (peer := self.peers.get(peer_id)) is not None:
+            peer.silent_since = math.inf
+            peer.is_recovering = self._raft.is_leader and len(peer.outstanding) > 0
 
     def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> bool:
         """Handle a message from a peer. It is dropped unless it answers an outstanding request.
@@ -167,16 +207,19 @@ class PeerCalls:
         """
         peer = self.peers.get(peer_id)
         message_id, values = frames[0] if frames else b"", frames[1:]
+        if peer is not None:
+            peer.silent_since = math.inf
         try:
+            if peer is not None and message_id in (_PING_ID, _FRAGMENT_ID):
+                self._receive_heartbeat_reply(peer, message_id, values, now)
+                return True
             if peer is not None and message_id == _CAPABILITIES_ID:
                 self._learn_capabilities(peer, values)
                 return True
             if message_id == _CONFIG_ID:
                 self._learn_configuration(peer_id, values, now)
                 return True
-            if self._identities.is_foreign(peer_id):
-                self._drop("a reply of another cluster", None)
-            elif peer is None or not (count := peer.answered_by(message_id)):
+            if peer is None or not (count := peer.answered_by(message_id)):
                 self._drop("late reply", None)
             elif peer.snapshot is not None:
                 self._receive_snapshot_reply(peer, peer.snapshot, count, values, now)
@@ -186,6 +229,18 @@ class PeerCalls:
         except RemoteProtocolError as error:
             self._drop("malformed reply", error)
         return False
+
+    def _receive_heartbeat_reply(
+        self, peer: RemotePeer, message_id: bytes, frames: Sequence[bytes], now: float
+    ) -> None:
+        if message_id == _PING_ID:
+            term, token = Protocols.PING.decode_response(frames)
+            peer.pinged(token, now)
+        else:
+            term, request_id, offset = Protocols.FRAGMENT.decode_response(frames)
+            peer.fragment_arrived(request_id, offset, now)
+        if self._raft.is_leader:
+            self._raft.step_heartbeat_reply(peer.id, self._checked_term(term), now)
 
     def _receive_reply(self, peer: RemotePeer, count: int, frames: Sequence[bytes], now: float) -> bool:
         # The requests of an earlier role are forgotten, so the role tells what was asked.
@@ -234,14 +289,11 @@ class PeerCalls:
         self._raft.step_snapshot_reply(peer.id, term, snapshot.index if is_complete else None, now)
 
     def _learn_capabilities(self, peer: RemotePeer, frames: Sequence[bytes]) -> None:
-        append_size_max, _, cluster_id, run_id = Protocols.CAPABILITIES.decode_response(frames)
-        self._identities.heard(peer.id, cluster_id, run_id)
-        if self._identities.is_foreign(peer.id):
-            peer.append_size_max = None
-            return
+        append_size_max, _, run_id = Protocols.CAPABILITIES.decode_response(frames)
+        self._identities.heard(peer.id, run_id, is_answer=True)
         if peer.snapshot is not None and not peer.snapshot.is_own:
             # Our own peers do not take a snapshot without request ids from each other.
-            peer = self._start_anew(peer)
+            peer = self._start_anew(peer, reconnects=False)
         size_max = max(constants.OWN_APPEND_SIZE_MAX, self._settings.peer_msg_data_size)
         peer.append_size_max = max(self._settings.peer_msg_data_size, min(append_size_max, size_max))
 
@@ -316,23 +368,37 @@ class PeerCalls:
         if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
             return
         for peer in self.peers.values():
-            is_late, was_idle = now >= peer.deadline, not peer.outstanding
-            action = None
+            is_late, count = now >= peer.deadline, len(actions)
+            if is_late and self._is_dead(peer, now):
+                actions.append(LinkAction(peer.id, None))
+                self.link_lost(peer.id, now)
+            starts, action = peer.is_lost or not peer.outstanding, None
             if is_late:
-                action = self._repeat(peer, now, unwritten)
+                action = self._overdue(peer, now, unwritten)
             elif peer.has_room and not (entries_only and self._has_all_entries(peer)):
                 action = self._message_to(peer, now, unwritten)
             if action is not None:
-                if was_idle and self._may_ask(peer, now):
+                if starts and self._may_ask(peer, now):
                     # The question goes first, because a peer that is catching up always has something outstanding.
-                    actions.append(self._ask_capabilities(peer, now))
+                    actions.append(self._ask_capabilities(peer, now, keep=True))
                 actions.append(action)
+                if is_late and self._may_ask(peer, now):
+                    actions.append(self._ask_capabilities(peer, now, keep=True))
+            while (fragment := peer.next_fragment(now)) is not None:
+                frames = self._encode(Protocols.FRAGMENT, self._raft.id, self._raft.current_term, *fragment)
+                actions.append(LinkAction(peer.id, ([_FRAGMENT_ID, *frames], None), keep=True))
+            if len(actions) > count:
                 self._sent_to.add(peer.id)
-            if is_late and now >= peer.introduce_at:
-                # The other peer may not know yet that this one is a member, or it may belong to another cluster.
-                peer.introduce_at = now + _INTRODUCTION_INTERVAL
-                self.notify(actions, peer.id, self._encode(Protocols.INTRODUCTION, self._raft.id))
-                actions.append(self._ask_capabilities(peer, now, keep=True))
+
+    def _is_dead(self, peer: RemotePeer, now: float) -> bool:
+        """Note that a response is overdue, and return whether to replace the connection.
+
+        A zmq-raft follower that is only slow must not get the same entries over a second connection.
+        """
+        peer.silent_since = min(peer.silent_since, now)
+        if now < peer.silent_since + _SILENCE_TIMEOUT:
+            return False
+        return not self._raft.is_leader or bool(self._identities.is_ours(peer.id))
 
     def send_new(self, actions: list[LinkAction], entries: EntryBatch, now: float) -> bool:
         """Add requests with a leader's new entries, for those followers that have room for them now.
@@ -346,7 +412,7 @@ class PeerCalls:
                 return False
             if peer.has_room:
                 is_next = progress.next == entries.first_index and progress.state is ProgressState.REPLICATE
-                if not is_next or entries.size > self._size_for(peer):
+                if not is_next or not peer.fits(entries.size, now) or entries.size > peer.append_size_max:
                     return False
                 ready.append(peer)
         if ready:
@@ -356,7 +422,7 @@ class PeerCalls:
                 raft.current_term, previous, previous_term, raft.commit_index, entries.last_index, None
             )
             append = self._encode_append(message, entries.size, entries)
-            actions.extend([self._append_to(peer, message, *append, now) for peer in ready])
+            actions.extend(filter(None, [self._append_to(peer, message, *append, now) for peer in ready]))
         return True
 
     def _has_all_entries(self, peer: RemotePeer) -> bool:
@@ -367,17 +433,28 @@ class PeerCalls:
         actions.append(LinkAction(peer_id, ([_NOTICE_ID, *frames], None), keep=True))
         self._sent_to.add(peer_id)
 
-    def _repeat(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
-        """Repeat what was not answered in time."""
-        peer.doubt()
+    def _overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
+        """Return a ping or a retry for a peer that has not responded in time."""
+        raft, is_lost = self._raft, peer.is_lost
         self.has_repeated = True
+        if peer.is_recovering:
+            peer.snapshot = None
+            peer.give_up()
+            raft.probe_at_end(peer.id)
+            return self._message_to(peer, now, unwritten)
+        if raft.is_leader and peer.is_ours and not is_lost:
+            peer.deadline = now + self._ping_interval
+            ping = self._encode(Protocols.PING, raft.id, raft.current_term, peer.token)
+            return LinkAction(peer.id, ([_PING_ID, *ping], None))
+        if not peer.is_ours:
+            peer.ask_soon(now)
         if peer.snapshot is not None:
             peer.snapshot.repeats += 1
             if peer.snapshot.repeats > _CHUNK_REPEATS_MAX:
                 peer.snapshot = None
                 peer.give_up()
-        if len(peer.outstanding) == 1:
-            return LinkAction(peer.id, peer.resend(now))
+        if peer.may_resend:
+            return LinkAction(peer.id, peer.resend(now), keep=is_lost)
         # It is not known which of the requests have arrived.
         peer.give_up()
         if peer.snapshot is not None:
@@ -426,8 +503,7 @@ class PeerCalls:
 
     def _ask_capabilities(self, peer: RemotePeer, now: float, *, keep: bool = False) -> LinkAction:
         peer.asked(now)
-        own = self._identities
-        question = self._encode(Protocols.CAPABILITIES, self._raft.id, own.cluster_id, own.run_id)
+        question = self._encode(Protocols.CAPABILITIES, self._raft.id, self._identities.run_id)
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *question], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
@@ -436,6 +512,11 @@ class PeerCalls:
             key = (message, self._size_for(peer))
             if self._append[0] != key:
                 self._append = (key, *self._encode_append(*key, unwritten))
+            if message.count_max is not None and not peer.fits(self._append[2].size, now):
+                # A probe may well be refused, so it is not worth a large entry.
+                return self._append_to(
+                    peer, message, self._append[1], EntryBatch.empty(message.prev_index + 1), None, now
+                )
             return self._append_to(peer, message, *self._append[1:], now)
         if isinstance(message, RequestVote):
             frames = self._encode_vote_request(message)
@@ -455,18 +536,36 @@ class PeerCalls:
         entries: EntryBatch,
         packed: list[bytes] | None,
         now: float,
-    ) -> LinkAction:
+    ) -> LinkAction | None:
         """Note that an append is sent. The other arguments are from `_encode_append`."""
         self._raft.append_sent(peer.id, message, entries.last_index)
-        resend_after = self._appends_resend[len(entries) > 0]
-        if not len(entries):
-            # Repeat a heartbeat when the next ones are due, which saves a wake-up.
-            resend_after = max(resend_after, self._raft.heartbeat_after(now) - now)
-        append = peer.request(frames, entries, resend_after, now)
-        if packed is not None and peer.is_ours:
-            # `RemotePeer` keeps the other form: when it is repeated, zmq-raft may be running at the peer's url.
-            append = [append[0][0], *packed], None
-        return LinkAction(peer.id, append, keep=True)
+        if len(entries):
+            return self._transfer(peer, frames, entries, entries.size, now, packed)
+        # A heartbeat is overdue when the next ones are due, which saves a wake-up.
+        timeout = max(self._appends_resend[False], self._raft.heartbeat_after(now) - now)
+        return LinkAction(peer.id, peer.request(frames, entries, timeout, now), keep=True)
+
+    def _transfer(
+        self,
+        peer: RemotePeer,
+        frames: list[bytes],
+        entries: EntryBatch | None,
+        size: int,
+        now: float,
+        packed: list[bytes] | None = None,
+    ) -> LinkAction | None:
+        """Return a request with ``size`` bytes of entries or snapshot, or None if `send` sends it in fragments."""
+        if peer.append_size_max is None:
+            timeout = max(self._appends_resend[True], size / _BANDWIDTH_MIN)
+            return LinkAction(peer.id, peer.request(frames, entries, timeout, now, size), keep=True)
+        # `RemotePeer` keeps the plain form: by the time of a retry, zmq-raft may be running at the peer's url.
+        frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
+        if packed is not None:
+            frames, entries = [frames[0], *packed], None
+        if peer.fits(size, now):
+            return LinkAction(peer.id, (frames, entries), keep=True)
+        peer.fragments = OutgoingFragments(frames[0], [*frames[1:], *(() if entries is None else entries.frames())])
+        return None
 
     def _encode_append(
         self, message: SendAppend, size_max: int, unwritten: EntryBatch | None
@@ -513,8 +612,9 @@ class PeerCalls:
             )
         if not peer.snapshot.has_more:
             return None
-        frames = peer.snapshot.next_chunk(self._size_for(peer), self._settings.secret, self._raft.id, term)
-        return LinkAction(peer.id, peer.request(frames, None, self._appends_resend[True], now), keep=True)
+        raft, size_max = self._raft, self._size_for(peer)
+        frames = peer.snapshot.next_chunk(size_max, self._settings.secret, raft.id, term, raft.removed)
+        return self._transfer(peer, frames, None, min(size_max, sum(map(len, frames))), now)
 
     def _encode(self, protocol: FramesProtocol, *values: object) -> list[bytes]:
         return protocol.encode_request(protocol.message_type, self._settings.secret, *values)
@@ -527,7 +627,6 @@ class PeerCalls:
             request.last_index,
             request.last_term,
             request.is_pre_vote,
-            self._identities.cluster_id,
             self._identities.run_id,
             request.reason,
         )

@@ -6,7 +6,6 @@ contradiction, an invariant of Raft is broken, and not just a message.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 
 from zmqraft import constants
@@ -15,9 +14,10 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendEntries, CommitNotice, RequestVote, SnapshotReply
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
-from zmqraft.protocol import EntryBatch, Protocols, decode_json
+from zmqraft.protocol import EntryBatch, Protocols, decode_json, decode_uint
 from zmqraft.protocol.packing import unpack
-from zmqraft.server.identities import Identities
+from zmqraft.server.fragments import IncomingFragments
+from zmqraft.server.identities import Identities, cluster_of, is_peer_connection
 from zmqraft.server.settings import Limits
 from zmqraft.server.snapshot_transfer import Chunk, IncomingSnapshot
 
@@ -31,14 +31,13 @@ _TYPES = (
     constants.OWN_INSTALL_SNAPSHOT,
     constants.COMMIT_NOTICE,
     constants.TRANSFER_NOTICE,
-    constants.INTRODUCTION,
+    constants.PING,
+    constants.FRAGMENT,
     constants.CAPABILITIES,
 )
 #: Questions to a peer, instead of requests from a leader or candidate, have longer message ids.
 MESSAGE_ID_SIZE_MAX = 3
-#: At most this many peers outside the configuration can have introduced themselves; the oldest are forgotten.
-_INTRODUCED_MAX = 64
-_OURS_MAX = 64
+_LOG_TYPES = (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT)
 _REASON_SIZE_MAX = 500
 
 
@@ -75,6 +74,7 @@ class PeerRequests:
         incoming: IncomingSnapshot,
         install: Callable[[SnapshotBase], None],
         limits: Limits,
+        message_size_max: int,
     ) -> None:
         """``incoming`` collects the chunks of a snapshot, wherever they come from. ``install`` replaces the log with a
         complete snapshot, durably, and tells the core."""
@@ -88,10 +88,7 @@ class PeerRequests:
         #: For `take_append`, which cannot import it.
         self.unpack = unpack
         self._limits = limits
-        # Peers that are not in the configuration here, but say that they are members by a later one.
-        self._introduced: deque[str] = deque(maxlen=_INTRODUCED_MAX)
-        # The latest connections of peers that run zmqraft: only these ask for capabilities.
-        self._ours: deque[bytes] = deque(maxlen=_OURS_MAX)
+        self._fragments = IncomingFragments(message_size_max)
 
     def handle(
         self,
@@ -102,24 +99,52 @@ class PeerRequests:
         now: float,
         wall_seconds: float,
     ) -> list[bytes] | None:
-        """Handle one message, and return the frames of its reply after the message id. None if there is no reply.
+        """Handle one message, and return the frames of its reply, message id first. None if there is no reply.
 
         ``frames`` begin with the type. ``entries`` are those of an AppendEntries, unless they are among the frames.
         Raises RemoteProtocolError if the message is not valid; then nothing has changed, except perhaps the term.
         """
+        if frames[0] == constants.FRAGMENT:
+            _, _, leader_id, term, request_id, offset, size, data = Protocols.FRAGMENT.decode_request(frames)
+            key, end = (identity, request_id), offset + len(data)
+            if not (self._heartbeat(identity, leader_id, term, now) and self._fragments.add(key, offset, size, data)):
+                return None
+            if end < size:
+                return [message_id, *Protocols.FRAGMENT.encode_response(term, request_id, end)]
+            message_id, frames = request_id, self._fragments.take()
+            if not message_id or frames[0] not in (*_LOG_TYPES, constants.PACKED_APPEND):
+                raise RemoteProtocolError(f"a request of type {frames[0][:100]!r} cannot come in fragments")
+        reply = self._handle(identity, message_id, frames, entries, now, wall_seconds)
+        return None if reply is None else [message_id, *reply]
+
+    def _handle(
+        self,
+        identity: bytes,
+        message_id: bytes,
+        frames: Sequence[bytes],
+        entries: EntryBatch | None,
+        now: float,
+        wall_seconds: float,
+    ) -> list[bytes] | None:
         if frames[0] == constants.CAPABILITIES:
-            return self._capabilities(identity, frames)
+            return self._capabilities(frames)
+        if frames[0] == constants.PING:
+            _, _, leader_id, term, token = Protocols.PING.decode_request(frames)
+            self._heartbeat(identity, leader_id, term, now)
+            return Protocols.PING.encode_response(self._raft.current_term, token)
         if len(message_id) > MESSAGE_ID_SIZE_MAX:
             raise RemoteProtocolError(f"the message id of a peer must have 1 to 3 bytes, not {len(message_id)}")
         if frames[0] == constants.REQUEST_VOTE:
             return self._request_vote(identity, frames, now)
-        self._check_cluster(identity)
         if frames[0] == constants.PACKED_APPEND:
             frames, entries = unpacked(frames)
-        if frames[0] in (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT):
+        if frames[0] in _LOG_TYPES:
             # The first frames end with the leader's id and term.
             key = (identity, message_id, *frames[:4])
             if key == self._last[0]:
+                # A zmq-raft leader that gets no responses retries forever, and must not keep its followers that way.
+                if is_peer_connection(identity):
+                    self._raft.step_heartbeat(frames[2].decode(), decode_uint(frames[3]), now)
                 return self._last[1]
             if frames[0] == constants.APPEND_ENTRIES:
                 reply = self._append_entries(identity, frames, entries, now)
@@ -130,14 +155,12 @@ class PeerRequests:
             return reply
         if frames[0] == constants.COMMIT_NOTICE:
             _, _, leader_id, term, commit_index = Protocols.COMMIT_NOTICE.decode_request(frames)
-            self._check_sender(leader_id)
+            self._check_sender(identity, leader_id)
             self._raft.step_commit_notice(CommitNotice(leader_id, term, commit_index), now)
-        elif frames[0] == constants.TRANSFER_NOTICE:
-            _, _, leader_id, term, target_id, reason = Protocols.TRANSFER_NOTICE.decode_request(frames)
-            self._check_sender(leader_id)
-            self._raft.step_transfer_notice(leader_id, term, target_id, _cleaned(reason), now)
         else:
-            self._introduce(Protocols.INTRODUCTION.decode_request(frames)[2])
+            _, _, leader_id, term, target_id, reason = Protocols.TRANSFER_NOTICE.decode_request(frames)
+            self._check_sender(identity, leader_id)
+            self._raft.step_transfer_notice(leader_id, term, target_id, _cleaned(reason), now)
         return None
 
     @staticmethod
@@ -147,13 +170,9 @@ class PeerRequests:
 
     def _request_vote(self, identity: bytes, frames: Sequence[bytes], now: float) -> list[bytes] | None:
         _, _, candidate_id, term, last_index, last_term, *own = Protocols.PRE_VOTE.decode_request(frames)
-        is_pre_vote, cluster_id, run_id, reason = own
-        self._identities.heard(candidate_id, cluster_id, run_id, connection=identity)
-        self._check_cluster(identity)
-        if is_pre_vote:
-            # Only our own peers ask for pre-votes, and they vote for each other whatever configurations they know.
-            self._introduce(candidate_id)
-        self._check_sender(candidate_id)
+        is_pre_vote, run_id, reason = own
+        self._identities.heard(candidate_id, run_id, is_answer=False)
+        self._check_sender(identity, candidate_id)
         self._check_term(candidate_id, term, now, leads=False)
         request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _cleaned(reason or ""))
         reply = self._raft.step_request_vote(request, now)
@@ -185,6 +204,8 @@ class PeerRequests:
         reply = self._raft.step_append_entries(request, now)
         if reply is None:
             return None
+        if reply.success:
+            self._identities.adopt(cluster_of(identity))
         conflict = () if reply.conflict_index is None else (reply.conflict_index,)
         return Protocols.APPEND_ENTRIES.encode_response(reply.term, reply.success, *conflict)
 
@@ -193,7 +214,7 @@ class PeerRequests:
     ) -> list[bytes] | None:
         chunk = Chunk.decode(frames)
         self._check_leader(identity, chunk.leader_id, chunk.term, now)
-        if chunk.context_size is None and identity in self._ours:
+        if chunk.context_size is None and is_peer_connection(identity):
             # The leader did not know yet that this peer is one of ours, which also needs the request ids.
             return None
         verdict = self._raft.step_install_snapshot(chunk.leader_id, chunk.term, chunk.index, now)
@@ -203,6 +224,8 @@ class PeerRequests:
         if verdict is SnapshotReply.WANTED:
             taken = self._snapshot.take(chunk, int(wall_seconds))
             if isinstance(taken, SnapshotBase):
+                self._identities.adopt(cluster_of(identity))
+                self._raft.removed.update(chunk.removed)
                 self._install(taken)
             elif taken != chunk.offset + len(chunk.data):
                 offset = (taken,)
@@ -211,40 +234,30 @@ class PeerRequests:
             offset = (chunk.size,)
         return Protocols.INSTALL_SNAPSHOT.encode_response(self._raft.current_term, *offset)
 
-    def _introduce(self, peer_id: str) -> None:
-        if peer_id not in self._introduced:
-            self._introduced.append(peer_id)
+    def _heartbeat(self, identity: bytes, leader_id: str, term: int, now: float) -> bool:
+        self._check_leader(identity, leader_id, term, now)
+        return self._raft.step_heartbeat(leader_id, term, now)
 
-    def _capabilities(self, identity: bytes, frames: Sequence[bytes]) -> list[bytes]:
-        _, _, peer_id, cluster_id, run_id = Protocols.CAPABILITIES.decode_request(frames)
+    def _capabilities(self, frames: Sequence[bytes]) -> list[bytes]:
+        _, _, peer_id, run_id = Protocols.CAPABILITIES.decode_request(frames)
         answer = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
             return answer(self._limits.append_size_max, True)
-        if identity not in self._ours:
-            self._ours.append(identity)
-        own = self._identities
         if peer_id != self._raft.id:
-            own.heard(peer_id, cluster_id, run_id, connection=identity)
-        return answer(self._limits.append_size_max, True, own.cluster_id, own.run_id)
+            self._identities.heard(peer_id, run_id, is_answer=False)
+        return answer(self._limits.append_size_max, True, self._identities.run_id)
 
-    def _check_cluster(self, identity: bytes) -> None:
-        if self._identities.is_foreign_connection(identity):
-            raise RemoteProtocolError("the sender belongs to another cluster")
-
-    def _check_sender(self, peer_id: str) -> None:
-        """Raise RemoteProtocolError unless the sender is a member, or has introduced itself as one.
+    def _check_sender(self, identity: bytes, peer_id: str) -> None:
+        """Raise RemoteProtocolError unless the sender is a member, or a zmqraft peer of this cluster.
 
         The configuration that makes it a member may not have arrived here yet.
         """
-        if peer_id == self._raft.id or not (peer_id in self._raft.configuration or peer_id in self._introduced):
+        if peer_id == self._raft.id or not (peer_id in self._raft.configuration or is_peer_connection(identity)):
             raise RemoteProtocolError(f"the sender {peer_id[:100]!r} is not a member")
 
     def _check_leader(self, identity: bytes, peer_id: str, term: int, now: float) -> None:
-        """Refuse the log of a peer that cannot lead. A peer without a log joins the cluster of its leader."""
-        self._check_sender(peer_id)
+        self._check_sender(identity, peer_id)
         self._check_term(peer_id, term, now, leads=True)
-        if self._raft.log.last_index == 0:
-            self._identities.adopt(self._identities.cluster_of(identity))
 
     def _check_term(self, peer_id: str, term: int, now: float, *, leads: bool) -> None:
         """Refuse a request whose term is far above this peer's, but take one step towards that term.

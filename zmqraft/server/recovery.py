@@ -18,7 +18,14 @@ from zmqraft.server.settings import Settings
 
 
 def open_raft(
-    settings: Settings, log: LogBase, persistence: PersistenceBase, last_applied: int, now: float, random: Random
+    settings: Settings,
+    log: LogBase,
+    persistence: PersistenceBase,
+    last_applied: int,
+    now: float,
+    random: Random,
+    *,
+    is_admitted: bool,
 ) -> Raft:
     """Return the core for the data of a peer, whose state machine has applied the entries up to ``last_applied``.
 
@@ -57,6 +64,7 @@ def open_raft(
         ),
         prevent_spiral_elections=settings.prevent_spiral_elections,
         is_configuration_known=_is_configuration_known(log),
+        is_admitted=is_admitted,
     )
 
 
@@ -73,22 +81,21 @@ def _is_configuration_known(log: LogBase) -> bool:
 def recover_configurations(settings: Settings, log: LogBase, persistence: PersistenceBase) -> ConfigurationHistory:
     """Return the configurations in the log, after that of the snapshot.
 
-    Snapshots of zmq-raft do not contain one. Then the state file has it, if its entry was compacted away. If the state
-    file has none, the configured peers count. They also count while the log is empty, because the peer has not promised
-    anything to others yet.
+    Without one in the snapshot, the state file has it, or else it follows from the first change. The peer's own list
+    may have been edited, so it counts only if nothing is stored.
     """
-    base, base_index = ClusterConfiguration.from_value(settings.peer_urls), 0
-    stored_index = persistence.peers_index
-    context = log.snapshot.context
-    if context.peers is not None:
-        base, base_index = ClusterConfiguration.from_value(context.peers), context.peers_index
-    elif log.last_index > 0 and persistence.peers is not None and (stored_index or 0) < log.first_index:
-        base = ClusterConfiguration.from_value(persistence.peers)
-    history = ConfigurationHistory(base, base_index)
+    later: list[tuple[int, ClusterConfiguration]] = []
     for index in log.config_indexes():
         if index >= log.first_index:
             try:
-                history.append(configurations_of(log.read(index, index, 0)))
+                later += configurations_of(log.read(index, index, 0))
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
-    return history
+    context = log.snapshot.context
+    if context.peers is not None:
+        return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, later)
+    base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
+    if (persistence.peers_index or 0) >= log.first_index or persistence.peers is None:
+        change = later[0][1] if later else base
+        base = ClusterConfiguration(change.old or change.peers)
+    return ConfigurationHistory(base, 0, later)

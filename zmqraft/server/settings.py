@@ -19,6 +19,8 @@ from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_
 from zmqraft.server.checks import Section, camel_case, choice, flag, integer, parsed, setting, table, text
 
 _WEBMONITOR_PORT = 8050
+#: Room for the other frames of a message with entries, in bytes: the secret, ids and numbers.
+_MESSAGE_HEAD_SIZE_MAX = 64 * 1024
 #: The key that commands use, if the setting ``keys`` names a directory.
 CLIENT_KEY = "admin"
 _WEBMONITOR_PROTOCOLS = ("http", "https")
@@ -119,9 +121,6 @@ class DataSettings(Section):
     snapshot: str = setting("snap", text)
     state: str = setting("state.pers", text)
     compact: CompactSettings = field(default_factory=CompactSettings)
-    #: Refuse to start without data: a peer that has lost its data forgets its votes and what it has acknowledged.
-    #: zmq-raft does not have this setting.
-    must_exist: bool = setting(False, flag)
     #: The id of the peer that owns the data; `Settings` fills it in.
     peer_id: str = field(default="", repr=False, compare=False, metadata={"internal": True})
 
@@ -258,6 +257,8 @@ class Limits:
     crowded_count_min: int = 131_072
     #: The peer tells our other peers that it takes this many bytes of entries, or of a snapshot, in one message.
     append_size_max: int = constants.OWN_APPEND_SIZE_MAX
+    #: Until a link has proved to be faster, requests with more bytes than this are sent in fragments.
+    fragment_size_min: int = 8 * 1024
     #: While a snapshot is written, each pause in which others can use the disk takes at most this many seconds.
     snapshot_pause_max: float = 0.1
     #: After a new update, the next turn that checks everything comes within this many seconds. It tells clients that
@@ -269,8 +270,9 @@ class Limits:
 class Settings(Section):
     """All settings of one peer.
 
-    ``peers`` lists the first members of the cluster. A peer that is not in the list joins later (docs/protocol.md,
-    "Joining") and needs ``router_bind``. If a setting is wrong, ConfigurationError states its key path and its value.
+    ``peers`` lists the founders of a new cluster, and later also the peers that this one adds while it leads. A peer
+    that is not in its own list needs ``router_bind``. If a setting is wrong, ConfigurationError states its key path and
+    its value.
     """
 
     id: str = field(metadata={"check": text})
@@ -408,6 +410,16 @@ class Settings(Section):
         """The url that the ROUTER socket binds for programs without keys, if there are keys."""
         own = self.own_address
         return own.plain if own is not None else None
+
+    @property
+    def message_size_max(self) -> int:
+        """The size of the largest message that the peer accepts, in bytes."""
+        # The largest messages contain entries: either one of any size, or several up to one of the other two limits.
+        # Packed entries also have a table of 4 bytes for each, and the smallest entry has 21.
+        return _MESSAGE_HEAD_SIZE_MAX + max(
+            self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE,
+            5 * max(self.peer_msg_data_size, constants.OWN_APPEND_SIZE_MAX) // 4,
+        )
 
     @property
     def peer_urls(self) -> list[tuple[str, str]]:

@@ -11,7 +11,7 @@ Otherwise the reply is offset 0.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -83,7 +83,9 @@ class OutgoingSnapshot:
     def _size(self) -> int:
         return len(self._context) + self._snapshot.size
 
-    def next_chunk(self, size_max: int, secret: bytes, leader_id: str, term: int) -> list[bytes]:
+    def next_chunk(
+        self, size_max: int, secret: bytes, leader_id: str, term: int, removed: Iterable[str] = ()
+    ) -> list[bytes]:
         """Return the frames of the next request, beginning with the type. Its chunk has at most ``size_max`` bytes.
 
         Raises StorageError.
@@ -97,7 +99,7 @@ class OutgoingSnapshot:
         self._sent = max(self._sent, self._next)
         self._ends.append(self._next)
         protocol = Protocols.OWN_INSTALL_SNAPSHOT if self.is_own else Protocols.CONFIGURED_INSTALL_SNAPSHOT
-        own = (len(self._context),) if self.is_own else self._configuration
+        own = (len(self._context), sorted(removed)) if self.is_own else self._configuration
         return protocol.encode_request(
             protocol.message_type,
             secret,
@@ -181,6 +183,8 @@ class Chunk:
     size: int
     data: bytes
     context_size: int | None = None
+    #: See `Raft.removed`. The snapshot replaces the entries that tell of them.
+    removed: Sequence[str] = ()
     configuration: tuple[int, Any] | None = None
     #: The result of `requests_up_to` for the snapshot, if it is known without a context.
     requests: tuple[int, bytes] | None = None

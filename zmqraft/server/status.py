@@ -149,6 +149,12 @@ def describe(engine: Engine, clients: ClientRequests, calls: PeerCalls, room: Di
         "unknownMembers": engine.foreign_members(),
         "copies": clients.identities.copies,
         "clusterId": engine.cluster_id,
+        "admission": None if raft.is_admitted else engine.admission.status(now),
+        "removed": sorted(raft.removed - raft.configuration.urls.keys()),
+        "rejections": {
+            peer_id: {"reason": reason.value, "by": responder_id}
+            for peer_id, (reason, responder_id) in clients.identities.rejections(now).items()
+        },
         "settings": {camel_case(name): getattr(engine.settings, name) for name in _SHARED_SETTINGS},
         "diskShortage": room.shortage,
         "wrongSecrets": {sender: now - at for sender, at in engine.strangers.items()},

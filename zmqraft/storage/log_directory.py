@@ -70,7 +70,7 @@ class LogDirectory:
         if not self.index_files() and self.fs.kind(self._replaced_path) is None:
             raise ConfigurationError(
                 f"the log {self.path} is missing, although this peer has been a member of a cluster: mount or restore "
-                "it; if it is lost, remove the peer from the cluster and add a new one under a new id"
+                "it; if it is lost, delete the whole data directory, and the peer copies the log from the others"
             )
 
     def set_aside(self) -> None:

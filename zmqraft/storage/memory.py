@@ -220,6 +220,7 @@ class MemoryPersistence(FailStop, PersistenceBase):
     peers_update_request: bytes | None = None
     peers_index: int | None = None
     cluster_id: str | None = None
+    admission: str | None = None
     _peers: PeersValue | None = None
 
     def __init__(self) -> None:
@@ -241,6 +242,10 @@ class MemoryPersistence(FailStop, PersistenceBase):
     def update_cluster_id(self, cluster_id: str) -> None:
         self.check_writable()
         self.cluster_id = cluster_id
+
+    def update_admission(self, admission: str) -> None:
+        self.check_writable()
+        self.admission = admission
 
     def close(self) -> None:
         pass

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import hashlib
-import logging
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Final, cast
@@ -17,13 +16,9 @@ from typing import Final, cast
 from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol.request_id import request_id_from_text, request_id_to_base64
-from zmqraft.storage.failure import describe
 from zmqraft.storage.file_persistence import STATE_FILE_SIZE_MAX, FilePersistence, decode_integer, encode_integer
 from zmqraft.storage.fs import OS_FILE_SYSTEM, FileSystem
-from zmqraft.storage.log_directory import ensure_directory
 from zmqraft.storage.state_records import STATE_READ_SIZE_MAX, Field, StateRecord, TornRecord, read_records
-
-_log = logging.getLogger(__name__)
 
 
 def check_vote(stored: tuple[int, str | None], current_term: int, voted_for: str | None) -> None:
@@ -88,6 +83,7 @@ _RAFT_FIELDS: Final[Mapping[str, Field]] = {
     "peersUpdateRequest": Field(None, _request_id, request_id_to_base64, nullable=True),
     "peersIndex": Field(None, decode_integer, encode_integer, nullable=True),
     "clusterId": Field(None, _text, _text),
+    "admission": Field(None, _text, _text),
 }
 
 _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_integer, encode_integer)}
@@ -162,6 +158,10 @@ class RaftPersistence(FilePersistence, PersistenceBase):
     def cluster_id(self) -> str | None:
         return cast("str | None", self["clusterId"])
 
+    @property
+    def admission(self) -> str | None:
+        return cast("str | None", self["admission"])
+
     def update_vote(self, current_term: int, voted_for: str | None) -> None:
         check_vote((self.current_term, self.voted_for), current_term, voted_for)
         self.store({"currentTerm": current_term, "votedFor": voted_for})
@@ -172,22 +172,8 @@ class RaftPersistence(FilePersistence, PersistenceBase):
     def update_cluster_id(self, cluster_id: str) -> None:
         self.store({"clusterId": cluster_id})
 
-    def close(self) -> None:
-        """Close the file, without a sync. May be called twice.
-
-        If the file was deleted meanwhile, it is written again, although the peer has lost its log. With a state file
-        but no log, it does not start again. With neither, it would start as a new peer, and could outvote those that
-        still have their data.
-        """
-        if self._handle >= 0 and self._size:
-            try:
-                if self._fs.kind(self.path) is None:
-                    _log.error("%s was deleted while it was in use; writing it again", self.path)
-                    ensure_directory(self._fs, str(PurePath(self.path).parent))
-                    self._start_file(self._values)
-            except OSError as error:
-                _log.error("cannot write %s again: %s", self.path, describe(error))
-        super().close()
+    def update_admission(self, admission: str) -> None:
+        self.store({"admission": admission})
 
 
 class StatePersistence(FilePersistence):

@@ -88,14 +88,18 @@ class PersistenceContract(ABC):
         state.close()
 
     def test_the_id_of_the_cluster(self) -> None:
-        """The cluster id is restored, whatever else is stored before and after it."""
+        """The cluster id and the admission are restored, whatever else is stored before and after them."""
         state = self.open_state("cluster")
         check(state.cluster_id, None, "the id at first")
+        check(state.admission, None, "the admission at first")
+        state.update_admission("first")
         state.update_vote(1, "1")
         state.update_cluster_id("0123456789abcdef")
+        state.update_admission("second")
         state.update_vote(2, "1")
         for _ in range(2):
             check(state.cluster_id, "0123456789abcdef", "the id")
+            check(state.admission, "second", "the admission")
             check(_values(state)[:2], (2, "1"), "term and vote")
             state = self.open_state("cluster")
         state.close()

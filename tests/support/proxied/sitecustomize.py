@@ -3,7 +3,6 @@
 Python imports this module at the start of every process that has this directory on its path.
 """
 
-from zmqraft.server import identities
+from zmqraft.server import admission
 
-_cluster_id_of = identities.cluster_id_of
-identities.cluster_id_of = lambda secret, peers: _cluster_id_of(secret, [(peer_id, "") for peer_id, _ in peers])
+admission._addresses = lambda configuration: dict.fromkeys(configuration.urls, "")

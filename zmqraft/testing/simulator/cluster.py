@@ -11,6 +11,7 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any, Generic, TypeVar
 
@@ -45,6 +46,8 @@ _CLIENTS_UPDATES_FRAMES = 6
 _OTHER_WORDS = frozenset(
     {
         constants.COMMIT_NOTICE,
+        constants.PING,
+        constants.FRAGMENT,
         constants.TRANSFER_NOTICE,
         constants.INSTALL_SNAPSHOT,
         constants.OWN_INSTALL_SNAPSHOT,
@@ -74,12 +77,12 @@ class ClusterBase(Generic[_Peer]):
         self.turns = self.short_turns = 0
         self.ids: list[str] = []
         self.peers: dict[str, _Peer] = {}
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._sequence = itertools.count()
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
-    def at(self, when: float, action: Callable[[], None]) -> None:
+    def at(self, when: float, action: Callable[[], object]) -> None:
         """Schedule an action."""
         heapq.heappush(self._events, (when, next(self._sequence), action))
 
@@ -209,6 +212,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.network = Network(
             Random(f"{seed} network"), lambda: self.now, self.at, self._request_arrives, self._reply_arrives
         )
+        self.network.routing_id, self.network.on_break = self._routing_id, self._link_broke
         self.invariants = Invariants(self.peers)
         self.routes = Routes()
         #: Functions that receive the replies to clients, by endpoint. Their arguments are the peer id and the frames.
@@ -300,6 +304,17 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self._stop(peer_id, "loses its power")
         self.peers[peer_id].disk.power_cut(self._crash_random)
 
+    def wipe(self, peer_id: str) -> None:
+        """Kill the process, and replace its disk with an empty one."""
+        self._stop(peer_id, "loses its disk")
+        self.peers[peer_id].disk.wipe()
+        self.invariants.wiped(peer_id)
+
+    def edit_list(self, peer_id: str, members: Iterable[str]) -> None:
+        """Change the list of peers with which a peer starts next time."""
+        peer = self.peers[peer_id]
+        peer.settings = replace(peer.settings, peers=tuple(PeerAddress(each, self.url_of(each)) for each in members))
+
     def _stop(self, peer_id: str, how: str) -> None:
         peer = self.peers[peer_id]
         if peer.engine is not None:
@@ -380,7 +395,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     def send(self, peer: SimulatedPeer, actions: Sequence[LinkAction]) -> None:
         for action in actions:
             if action.message is None:
-                self.network.reset(peer.id, action.peer_id)
+                self.network.close(peer.id, action.peer_id)
                 continue
             frames, entries = action.message
             message = [*frames, *(entries.frames() if entries is not None else ())]
@@ -390,15 +405,26 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
                 self.invariants.vote_requested(peer, message)
             self.network.send(peer.id, action.peer_id, message, keep=action.keep)
 
+    def _routing_id(self, source: str, target: str) -> bytes | None:
+        return self.peers[source].running.routing_id(target) if source in self.peers else None
+
+    def _link_broke(self, source: str, target: str) -> None:
+        """Tell a peer of a broken connection, but not always: safety must not depend on that."""
+        peer = self.peers.get(source)
+        if peer is not None and peer.engine is not None and self._crash_random.random() < 0.7:
+            peer.call_soon(lambda: peer.running.link_lost(target, peer.now()))
+
     def link_closed(self, peer: SimulatedPeer, peer_id: str) -> None:
-        self.network.reset(peer.id, peer_id)
+        self.network.close(peer.id, peer_id)
 
     def reply(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         identity, message_id, *rest = frames
         request = self._requests[peer.id].get((identity, message_id))
         self.routes.replied(peer, identity, message_id, rest)
-        if request is not None:
+        if request is not None and rest[:1] != [constants.REJECTED]:
             self.invariants.replied(peer, request[0], rest, is_repeated=request[1])
+            if request[0][0] == constants.REQUEST_VOTE and rest[1]:
+                self.on_occasion(peer, "vote")
         self.network.reply(identity, [message_id, *rest])
 
     def _request_arrives(self, target: str, frames: list[bytes]) -> None:
@@ -414,6 +440,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             requests[key] = (with_single_entries(frames[2:]), key in requests)
             if len(requests) > _REQUESTS_KEPT:
                 del requests[next(iter(requests))]
+        elif frames[2] == constants.CONFIG_UPDATE:
+            self.invariants.requested_changes.add(frames[1])
         elif frames[2] == constants.REQUEST_UPDATE:
             self.routes.arrived(peer, frames, frames[1])
         elif frames[2] == constants.UPDATES:
@@ -451,5 +479,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         return (
             f"{self.now:10.6f}  {peer.id}: {raft.role.value} in term {raft.current_term}, leader {raft.leader_id}, log "
             f"{raft.log.first_index} to {raft.log.last_index}, committed {raft.commit_index}, applied "
-            f"{peer.engine.last_applied}" + (", paused" if peer.paused_until > self.now else "")
+            f"{peer.engine.last_applied}"
+            + (", paused" if peer.paused_until > self.now else "")
+            + ("" if raft.is_admitted else f"; {peer.engine.admission.status(peer.now())['message']}")
         )

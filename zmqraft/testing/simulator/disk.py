@@ -255,6 +255,11 @@ class SimulatedDisk(FileSystem):
         self.root = self.crash(self.draw(random)).root
         self.kill()
 
+    def wipe(self) -> None:
+        """End all processes, and lose all files."""
+        self.root = _Directory()
+        self.kill()
+
     def kill(self) -> None:
         """End all processes. Everything that they wrote is kept."""
         self._handles.clear()

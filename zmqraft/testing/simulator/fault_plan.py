@@ -51,7 +51,14 @@ KINDS: dict[str, _Limits] = {
     "change of members": (0.4, 0.0, 1, 5, 5),
     "transfer": (0.2, 0.0, 0, 1, 3),
     "little room": (0.2, 3.0, 0, 1, 2),
+    "misrouting": (0.3, 3.0, 0, 1, 2),
+    "half open": (0.2, 3.0, 0, 1, 2),
+    "low bandwidth": (0.2, 2.0, 10_000, 60_000, 2),
+    "wiped disk": (0.35, 0.5, 0, 1, 3),
+    "edited list": (0.25, 1.0, 1, 3, 2),
 }
+#: These may also strike while the peers bootstrap.
+_EARLY = ("partition", "slow link", "kill", "pause", "misrouting", "wiped disk")
 #: The same for what only happens to programs with replicated objects.
 PROGRAM_KINDS: dict[str, _Limits] = {
     "new program": (0.7, 1.0, 0, 1, 6),
@@ -73,6 +80,8 @@ def _draw_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> li
     faults = []
     for _ in range(random.randint(1, count_max)):
         at = random.uniform(0.3, seconds - 1.0)
+        if kind in _EARLY and random.random() < 0.15:
+            at = random.uniform(0.0, 0.015)
         # Squaring makes some faults so short that they end before an election does.
         duration = random.uniform(0.1, 1.0) ** random.choice((1, 2)) * longest
         faults.append(Fault(kind, at, duration, random.uniform(low, high), random.randrange(1 << 30)))

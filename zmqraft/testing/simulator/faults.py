@@ -11,6 +11,7 @@ import itertools
 import struct
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from zmqraft.constants import ENTRY_HEADER_SIZE
@@ -57,6 +58,7 @@ class Faults:
         # The peers with a damaged entry, and the index of that entry.
         self._lost: dict[str, int] = {}
         self._failures: dict[str, int] = {}
+        self._wipes_voter = False
         # Power cuts that wait for an occasion: the action, the number of changes to the disk after it, and the
         # duration.
         self._waiting: list[tuple[str, int, float]] = []
@@ -226,6 +228,32 @@ class Faults:
             self._network.reset(source, target)
             self.delivered["reconnect"] += 1
 
+    def _misrouting(self, fault: Fault, random: Random) -> None:
+        """Let links of a peer lead to the wrong peers. The connections outlast the fault."""
+        network, source, ids = self._network, self._victim(random).id, self._cluster.ids
+        wrong = random.choice(ids)
+        links = [(source, target) for target in ids if target not in (source, wrong) and random.random() < 0.7]
+
+        def begin() -> None:
+            for link in links:
+                network.misrouted[link] = wrong
+                network.reset(*link)
+
+        def end() -> None:
+            for link in links:
+                network.misrouted.pop(link, None)
+
+        self._last(fault, begin, end)
+
+    def _half_open(self, fault: Fault, random: Random) -> None:
+        """Let a firewall forget the connections of a peer. TCP keepalive notices that after the fault's duration."""
+        self._network.forget(self._victim(random).id, fault.duration)
+        self.delivered["half open"] += 1
+
+    def _low_bandwidth(self, fault: Fault, random: Random) -> None:
+        bandwidth, victim = self._network.bandwidth, self._victim(random).id
+        self._last(fault, lambda: bandwidth.update({victim: fault.value}), bandwidth.clear)
+
     # --- processes and machines ---------------------------------------------------------------------------------------
 
     def _kill(self, fault: Fault, random: Random) -> None:
@@ -262,6 +290,9 @@ class Faults:
         self._impossible.add(fault.kind)
 
     def _on_occasion(self, peer: SimulatedPeer, what: str) -> None:
+        if what == "vote" and self._wipes_voter:
+            self._wipes_voter = False
+            self._cluster.at(self._cluster.now + 0.003, partial(self._wipe, peer, 0.0))
         waiting = next((waiting for waiting in self._waiting if waiting[0] == what), None)
         if waiting is None or self._over:
             return
@@ -389,6 +420,38 @@ class Faults:
         self.delivered["pause"] += 1
 
     # --- disks --------------------------------------------------------------------------------------------------------
+
+    def _wiped_disk(self, fault: Fault, random: Random) -> None:
+        """Replace the disk of a peer, now or right after its next vote, if the others can elect a leader without it."""
+        if fault.value < 0.3:
+            self._wipes_voter = True
+            self._impossible.add(fault.kind)
+        elif not self._wipe(self._victim(random), fault.duration):
+            self._retry(fault)
+
+    def _wipe(self, victim: SimulatedPeer, seconds: float) -> bool:
+        cluster, invariants = self._cluster, self._cluster.invariants
+        rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
+        known = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
+        if (
+            self._over
+            or self._lost
+            or victim.engine is None
+            or not (self.operator is None or self.operator.is_idle)
+            or not all(is_quorum(rest, each.voters) and min(map(len, each.voters)) > 1 for each in known)
+        ):
+            return False
+        if len(victim.settings.peers) == 1:
+            # A peer that lists only itself has nobody to ask.
+            cluster.edit_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
+        cluster.wipe(victim.id)
+        self.delivered["wiped disk"] += 1
+        self._start_later(victim.id, seconds)
+        return True
+
+    @property
+    def _all_are_admitted(self) -> bool:
+        return all(map(self._cluster.invariants.is_admitted, self._cluster.ids))
 
     def _slow_disk(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
@@ -531,7 +594,12 @@ class Faults:
     def _change_of_members(self, fault: Fault, random: Random) -> None:
         """Change the members to a random set, which may include new peers and peers that were removed before."""
         cluster, leader = self._cluster, self._cluster.leader()
-        if leader is None or leader.running.raft.is_changing or not self._operator().is_idle:
+        if (
+            leader is None
+            or leader.running.raft.is_changing
+            or not self._operator().is_idle
+            or not self._all_are_admitted
+        ):
             self._retry(fault)
             return
         voters = set(leader.running.raft.configuration.urls)
@@ -545,6 +613,28 @@ class Faults:
         ids = sorted(random.sample(candidates, min(int(fault.value), len(candidates))))
         self._operator().change_members(ids)
         self.delivered["change of members"] += 1
+
+    def _edited_list(self, fault: Fault, random: Random) -> None:
+        """Grow the cluster as a deployment does: start new peers with a list of all, and restart the others with it."""
+        cluster = self._cluster
+        if not cluster.invariants.committed:
+            self._retry(fault)
+            return
+        old = [*cluster.ids]
+        new = [str(number + 1) for number in range(len(old), min(len(old) + int(fault.value), _PEERS_MAX))]
+        for peer_id in new:
+            cluster.add(peer_id, old + new)
+            cluster.start(peer_id)
+
+        def restart(peer: SimulatedPeer) -> None:
+            if peer.engine is not None and not self._over:
+                cluster.kill(peer.id)
+                self._start_later(peer.id, 0.05)
+
+        for peer_id in old:
+            cluster.edit_list(peer_id, old + new)
+            cluster.at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
+        self.delivered["edited list"] += 1
 
     def _operator(self) -> SimulatedClient:
         if self.operator is None:
@@ -578,7 +668,12 @@ class Faults:
         rest = [peer.id for peer in cluster.peers.values() if peer is not victim]
         known = cluster.invariants.configurations.values()
         is_changing = self.operator is not None and not self.operator.is_idle
-        if not is_changing and all(is_quorum(rest, configuration.voters) for configuration in known):
+        if (
+            not is_changing
+            and self._all_are_admitted
+            and not self.delivered["edited list"]
+            and all(is_quorum(rest, configuration.voters) for configuration in known)
+        ):
             victim.is_gone = True
             if victim.engine is not None:
                 cluster.kill(victim.id)
@@ -596,6 +691,8 @@ class Faults:
         network.loss = network.reply_loss = network.duplicates = 0.0
         network.delay_max = 0.001
         network.slow.clear()
+        network.misrouted.clear()
+        network.bandwidth.clear()
         network.heal(breaking=0.5)
         for peer in cluster.peers.values():
             disk = peer.disk

@@ -126,6 +126,9 @@ class _Known:
     matches: dict[str, tuple[Progress, int]] = field(default_factory=dict)
     #: The votes by term.
     votes: dict[int, str] = field(default_factory=dict)
+    #: Whether the peer may vote, and the log on the disk that it has lost. Leaders may still count on those entries.
+    is_admitted: bool = False
+    lost_log: list[Fingerprint] = field(default_factory=list)
     #: When the last turn that changed the log began.
     written_at: float | None = None
     #: For a peer that is down: the number of entries that were certainly on its disk.
@@ -151,8 +154,10 @@ class Invariants(Agreement):
         self._known: dict[str, _Known] = {}
         # For log matching: the entry with each index and term, and the entry before it.
         self._entries: dict[tuple[int, int], tuple[Fingerprint, Fingerprint | None]] = {}
-        # The entries with joint configurations.
-        self._joint: set[Fingerprint] = set()
+        # The entries with joint configurations, and the peers that each removes.
+        self._joint: dict[Fingerprint, set[str]] = {}
+        #: The request ids of the membership changes that clients have asked for.
+        self.requested_changes: set[bytes] = set()
         #: The configuration that each peer used last.
         self.configurations: dict[str, ClusterConfiguration] = {}
         # By index: the first peer that has applied the entry, and its state then.
@@ -190,6 +195,38 @@ class Invariants(Agreement):
         self.restarted(peer.id)
         self.configurations[peer.id] = peer.running.raft.configuration
 
+    def wiped(self, peer_id: str) -> None:
+        """Record that a stopped peer has lost its disk. Its votes still bind it."""
+        old = self._known[peer_id]
+        self.logs[peer_id] = []
+        lost_log = old.log[: old.held] if old.is_admitted else old.lost_log
+        self._known[peer_id] = _Known(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
+        self._seen.pop(peer_id, None)
+
+    def is_admitted(self, peer_id: str) -> bool:
+        """Return whether a peer may vote, or could when it last ran."""
+        return peer_id in self._known and self._known[peer_id].is_admitted
+
+    def _check_admission(self, peer: SimulatedPeer, known: _Known) -> None:
+        """Check that a peer that is admitted cannot break a promise on which anybody still relies."""
+        raft = peer.running.raft
+        others = {other.id: other.running.raft for other in self._peers.values() if other.engine and other is not peer}
+        for term, candidate_id in known.votes.items():
+            candidate = others.get(candidate_id)
+            if candidate is None or candidate.current_term != term or candidate.in_pre_vote:
+                continue
+            is_counted = candidate.role in (Role.CANDIDATE, Role.LEADER)
+            is_spent = (raft.current_term, raft.voted_for is not None) >= (term, True)
+            if is_counted and not is_spent and {peer.id, candidate_id} <= raft.configuration.urls.keys():
+                raise Violation("admission", f"{peer.id} could vote again in term {term}")
+        # Leaders of earlier terms cannot commit any more.
+        logs = [
+            self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term
+        ]
+        index = len(known.log)
+        if any(log[index : index + 1] == known.lost_log[index : index + 1] != [] for log in (self.committed, *logs)):
+            raise Violation("admission", f"{peer.id} is admitted without entry {index + 1}, which it had acknowledged")
+
     def log_cut(self, peer_id: str) -> None:
         """Record that the repair of a stopped peer's log may have removed entries that were never committed."""
         pairs = zip(self.logs[peer_id], self.committed, strict=False)
@@ -225,7 +262,11 @@ class Invariants(Agreement):
         """Check that the joint configuration is committed before the final one is appended (section 6)."""
         log, configs = self._known[peer.id].log, self._known[peer.id].configs
         if isinstance(value, dict):
-            self._joint.add(log[index - 1])
+            self._joint[log[index - 1]] = (joint := ClusterConfiguration.from_value(value)).removed
+            if is_new and log[index - 1].request_id not in self.requested_changes:
+                removed = {peer_id for entry in log for peer_id in self._joint.get(entry, ())}
+                if unwanted := removed & (dict(joint.peers).keys() ^ dict(joint.old or ()).keys()):
+                    raise Violation("promotion", f"{peer.id} removes or re-adds {sorted(unwanted)} by itself")
         elif is_new and configs and log[configs[-1] - 1] in self._joint:
             committed = max(len(self.committed), peer.running.raft.commit_index)
             if configs[-1] > committed:
@@ -276,6 +317,9 @@ class Invariants(Agreement):
         """Check a peer after a turn."""
         known, raft = self._known[peer.id], peer.running.raft
         known.replacing = None
+        if raft.is_admitted and not known.is_admitted:
+            self._check_admission(peer, known)
+        known.is_admitted = raft.is_admitted
         before = self.check_state(peer.id, peer.running)
         if raft.commit_index > before:
             self._committed(peer, before, raft.commit_index)
@@ -303,6 +347,7 @@ class Invariants(Agreement):
     def _check_quorum(self, peer: SimulatedPeer, index: int, found: Fingerprint) -> None:
         """Check that a newly committed entry is durable on a majority of each list of voters."""
         holders = {peer_id for peer_id in self._peers if self._holds(peer_id, index, found)}
+        holders |= {peer_id for peer_id, known in self._known.items() if known.lost_log[index - 1 : index] == [found]}
         configuration = peer.running.raft.configuration
         # The next configuration may have been appended in the same turn, after the commit.
         before = self.configurations.get(peer.id, configuration)
@@ -319,7 +364,7 @@ class Invariants(Agreement):
         return self._holds(peer_id, index, self.committed[index - 1])
 
     def _holds(self, peer_id: str, index: int, found: Fingerprint) -> bool:
-        log = self.logs[peer_id]
+        log = self.logs.get(peer_id, [])
         if len(log) < index or log[index - 1] != found:
             return False
         peer = self._peers[peer_id]

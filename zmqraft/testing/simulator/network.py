@@ -8,9 +8,10 @@ yet. Messages change places in no other way.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 __all__ = ["Link", "Network"]
@@ -25,8 +26,11 @@ class _Connection:
     """One connection of a link. After it breaks, only the first ``limit`` messages arrive."""
 
     number: int
-    #: The identity that the ROUTER sees.
-    identity: bytes
+    #: The identity that the ROUTER sees, and the process that has that ROUTER. The first message determines both.
+    identity: bytes = b""
+    receiver: str = ""
+    #: Whether all messages vanish, and neither end is told.
+    is_half_open: bool = False
     sent: int = 0
     limit: int | None = None
     #: The times of the latest messages. No later message arrives before them.
@@ -85,7 +89,17 @@ class Network:
         #: The one-way links, (from, to), on which nothing arrives until the cut ends.
         self.cut: set[tuple[str, str]] = set()
         #: How often each fault has affected a message.
-        self.counts = dict.fromkeys(("broken", "dropped", "duplicated", "stalled", "delayed", "overtaken"), 0)
+        self.counts: Counter[str] = Counter()
+        #: Where new connections of a link, (source, target), lead instead, as with a stale DNS record.
+        self.misrouted: dict[tuple[str, str], str] = {}
+        #: How many bytes per second a process can send, if that is limited, and how many it has sent at that rate.
+        self.bandwidth: dict[str, float] = {}
+        self.sent_sizes: Counter[str] = Counter()
+        self._busy_until: dict[str, float] = {}
+        #: Returns the identity of a new connection from a source to a target, or None to have one made up.
+        self.routing_id: Callable[[str, str], bytes | None] = lambda source, target: None
+        #: Called with the source and the target when a connection has broken.
+        self.on_break: Callable[[str, str], None] = lambda source, target: None
         #: A filter for tests. It gets whether the message is a reply, the source, the target and the frames, and
         #: returns whether the message may pass.
         self.filter: Callable[[bool, str, str, Frames], bool] | None = None
@@ -95,13 +109,15 @@ class Network:
         pair = (source, target)
         link = self._links.get(pair)
         if link is None:
-            link = self._links[pair] = Link(source, target, self._new_connection(pair, 1), source.partition("/")[0])
-            self._link_by_identity[link.connection.identity] = link
+            link = self._links[pair] = Link(source, target, _Connection(1), source.partition("/")[0])
         return link
 
-    @staticmethod
-    def _new_connection(pair: tuple[str, str], number: int) -> _Connection:
-        return _Connection(number, f"{pair[0]}>{pair[1]}#{number}".encode())
+    def _connect(self, link: Link) -> None:
+        connection, source, target = link.connection, link.source, link.target
+        connection.identity = self.routing_id(source, target) or f"{source}>{target}#{connection.number}".encode()
+        connection.receiver = self.misrouted.get((source, target), target)
+        self.counts["misrouted"] += connection.receiver != target
+        self._link_by_identity[connection.identity] = link
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -112,6 +128,8 @@ class Network:
         if link.sent_at == self._clock() and not keep:
             return
         link.sent_at = self._clock()
+        if not link.connection.identity:
+            self._connect(link)
         if self.filter is not None and not self.filter(False, source, target, frames):
             return
         if self.loss and self._random.random() < self.loss:
@@ -137,7 +155,10 @@ class Network:
         self._pass(link, True, frames, link.connection)
 
     def _pass(self, link: Link, is_reply: bool, frames: Frames, connection: _Connection) -> None:
-        way = (link.target, link.host) if is_reply else (link.host, link.target)
+        way = (connection.receiver, link.host) if is_reply else (link.host, connection.receiver)
+        if connection.is_half_open:
+            self.counts["vanished"] += 1
+            return
         if way in self.cut or (link.stalled and any(item[0] is is_reply for item in link.stalled)):
             self.counts["stalled"] += 1
             link.stalled.append((is_reply, frames, connection))
@@ -145,7 +166,7 @@ class Network:
         delay = self._random.uniform(self.delay_min, self.delay_max) + self.slow.get(way, 0.0)
         if delay > 0.01:
             self.counts["delayed"] += 1
-        at = self._clock() + delay
+        at = self._transmit(way[0], frames) + delay
         if is_reply:
             at = connection.reply_at = max(self._noticed_at(link.source, at), connection.reply_at)
 
@@ -155,7 +176,7 @@ class Network:
 
             self._at(at, reply_arrives)
             return
-        at = connection.request_at = max(self._noticed_at(link.target, at), connection.request_at)
+        at = connection.request_at = max(self._noticed_at(connection.receiver, at), connection.request_at)
         connection.sent += 1
         number = connection.sent
 
@@ -165,9 +186,19 @@ class Network:
             connection.arrived = number
             if link.connection is not connection and link.connection.arrived:
                 self.counts["overtaken"] += 1
-            self._on_request(link.target, [connection.identity, *frames])
+            self._on_request(connection.receiver, [connection.identity, *frames])
 
         self._at(at, arrives)
+
+    def _transmit(self, sender: str, frames: Frames) -> float:
+        """Return when the last byte of a message has left. All links of a process share one queue."""
+        if sender not in self.bandwidth:
+            return self._clock()
+        size = sum(map(len, frames))
+        self.sent_sizes[sender] += size
+        begins = max(self._busy_until.get(sender, 0.0), self._clock())
+        self._busy_until[sender] = begins + size / self.bandwidth[sender]
+        return self._busy_until[sender]
 
     def _noticed_at(self, receiver: str, at: float) -> float:
         """Return when a message is noticed that arrives at a time."""
@@ -179,18 +210,35 @@ class Network:
     # --- connections --------------------------------------------------------------------------------------------------
 
     def reset(self, source: str, target: str) -> None:
-        """Break the connection and open a new one. Only the first of the messages on the way still arrive."""
+        """Break the connection, and tell its source."""
+        self.close(source, target)
+        self.on_break(source, target)
+
+    def forget(self, process_id: str, noticed_after: float | None) -> None:
+        """Make the connections of a process half-open. After so many seconds, if ever, they break."""
+        for link in self._links.values():
+            connection = link.connection
+            if connection.identity and process_id in (link.host, connection.receiver):
+                connection.is_half_open = True
+                if noticed_after is not None:
+                    self._at(self._clock() + noticed_after, partial(self._expire, link, connection))
+
+    def _expire(self, link: Link, connection: _Connection) -> None:
+        if link.connection is connection:
+            self.reset(link.source, link.target)
+
+    def close(self, source: str, target: str) -> None:
+        """End the connection and open a new one. Only the first of the messages on the way still arrive."""
         link = self.link(source, target)
         old = link.connection
         old.limit = self._random.randint(old.arrived, old.sent)
         link.stalled.clear()
-        link.connection = self._new_connection((source, target), old.number + 1)
-        self._link_by_identity[link.connection.identity] = link
+        link.connection = _Connection(old.number + 1)
 
     def reset_all(self, peer_id: str) -> None:
         """Break all connections of a process that has ended. Nothing reaches it, and some of what it sent is lost."""
         for (source, target), link in self._links.items():
-            if target == peer_id:
+            if link.connection.receiver == peer_id:
                 # The messages to the process are lost with it.
                 old = link.connection
                 self.reset(source, target)

@@ -134,6 +134,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     violation = None
     message = ""
     cluster.limits.append_size_max = random.choice(_MESSAGE_SIZES)
+    cluster.limits.fragment_size_min = random.choice(_MESSAGE_SIZES) // 2
     try:
         run.go()
         if faults is None and run.faults.undelivered:
@@ -262,6 +263,10 @@ class _Run:
         if leader is None or leader.running.raft.is_changing:
             return False
         members = sorted(leader.running.raft.configuration.urls)
+        if leader.running.learners(leader.now()) and self.faults.delivered["edited list"]:
+            return False
+        if not all(map(cluster.invariants.is_admitted, members)):
+            return False
         peers = [cluster.peers[peer_id] for peer_id in members]
         return cluster.invariants.logs_are_equal([peer.id for peer in peers if not peer.is_gone])
 

@@ -1,0 +1,92 @@
+"""Splits a large request to a follower into fragments, and reassembles them.
+
+Nothing overtakes a message on a TCP connection. While a large one crosses a slow link, the follower would hear no
+heartbeat and the leader no response. Each fragment counts as a heartbeat and is acknowledged, and only two are in
+flight, so queues along the way stay short. See docs/protocol.md, "Slow links".
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+from zmqraft.errors import RemoteProtocolError
+
+__all__ = ["IncomingFragments", "OutgoingFragments"]
+
+_WINDOW = 2
+#: In the data, each frame of the request follows its length, which has this many bytes.
+_LENGTH_SIZE = 4
+_FRAMES_MAX = 65536
+
+
+class OutgoingFragments:
+    """One request on its way. The first fragment is empty, and measures the latency of the link."""
+
+    def __init__(self, message_id: bytes, frames: Sequence[bytes]) -> None:
+        self.message_id = message_id
+        self._data = b"".join(part for each in frames for part in (len(each).to_bytes(_LENGTH_SIZE, "little"), each))
+        self.size = len(self._data)
+        self._next: int | None = None
+        # Where each fragment in flight begins and ends, and when it was sent.
+        self._in_flight: deque[tuple[int, int, float]] = deque()
+
+    def take(self, size_max: int, now: float) -> tuple[int, bytes] | None:
+        """Return the offset and the data of the next fragment, or None if none may be sent now."""
+        if self._next == self.size or len(self._in_flight) >= _WINDOW:
+            return None
+        start = self._next or 0
+        self._next = 0 if self._next is None else min(start + size_max, self.size)
+        self._in_flight.append((start, self._next, now))
+        return start, self._data[start : self._next]
+
+    def acknowledge(self, offset: int) -> tuple[int, float] | None:
+        """Note that all before ``offset`` has arrived. Return the size and send time of the last such fragment."""
+        last = None
+        while self._in_flight and self._in_flight[0][1] <= offset:
+            start, end, sent_at = self._in_flight.popleft()
+            last = end - start, sent_at
+        return last
+
+
+class IncomingFragments:
+    """The request that is arriving from the leader. The beginning of another one replaces it."""
+
+    def __init__(self, size_max: int) -> None:
+        self._size_max = size_max
+        self._key: object = None
+        self._data = bytearray()
+
+    def add(self, key: object, offset: int, size: int, data: bytes) -> bool:
+        """Add a fragment of the request that ``key`` identifies. Return False if it is not the next one.
+
+        Raises:
+            RemoteProtocolError: The fragment exceeds the request, or the request exceeds the limit.
+        """
+        if not offset + len(data) <= size <= self._size_max:
+            raise RemoteProtocolError(
+                f"a fragment ends at {offset + len(data)} of {size} bytes, and the limit is {self._size_max}"
+            )
+        if offset == 0:
+            self._key, self._data = (key, size), bytearray()
+        if (key, size) != self._key or offset != len(self._data):
+            return False
+        self._data += data
+        return True
+
+    def take(self) -> list[bytes]:
+        """Return the frames of the complete request, beginning with its type.
+
+        Raises:
+            RemoteProtocolError: The data is not a list of frames.
+        """
+        data, self._key, self._data = memoryview(self._data), None, bytearray()
+        frames: list[bytes] = []
+        end = 0
+        while end < len(data) and len(frames) < _FRAMES_MAX:
+            start = end + _LENGTH_SIZE
+            end = start + int.from_bytes(data[end:start], "little")
+            frames.append(bytes(data[start:end]))
+        if not frames or end != len(data):
+            raise RemoteProtocolError("the fragments do not make up a request")
+        return frames
