@@ -285,6 +285,7 @@ def test_a_client_can_be_used_and_closed_after_an_interrupt_in_the_middle_of_wak
 #: A server that disappears again and again while a client reads from it.
 CONNECTIONS_THAT_END = """
 import threading
+import time
 
 import zmq
 
@@ -296,10 +297,10 @@ with zmq.Context() as servers, zmq.Context() as clients:
         router.linger = 0
         router.sndhwm = 0
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        with ZmqBaseSocket(zmq.DEALER, clients, reconnect=False) as client:
-            client.connect(f"tcp://127.0.0.1:{port}")
-            assert client.socket.poll(30_000, zmq.POLLOUT)
-            assert client.try_send([b"hello"])
+        with ZmqBaseSocket(zmq.DEALER, clients, f"tcp://127.0.0.1:{port}") as client:
+            while not client.try_send([b"hello"]):
+                time.sleep(0.001)
+                client.advance(time.monotonic())
             identity = router.recv_multipart()[0]
             for _ in range(200):
                 router.send_multipart([identity, *[b"frame"] * 200])
@@ -318,18 +319,16 @@ class TestSocketBase:
         result = run_python(CONNECTIONS_THAT_END, tmp_path)
         assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
 
-    def test_no_more_than_the_queue_is_taken_without_a_connection(self) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context.instance()
-        with ZmqBaseSocket(zmq.DEALER, context, reconnect=False, options={zmq.SNDHWM: 2}) as one:
-            one.connect(dead_url())
-            assert [one.try_send([b"message"]) for _ in range(3)] == [True, True, False]
+    def test_nothing_is_taken_without_a_connection(self) -> None:
+        with ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
+            one.advance(0.0)
+            assert not one.try_send([b"message"])
             assert one.receive() is None
         assert one.closed
-        for use in (one.receive, lambda: one.try_send([b"message"]), lambda: one.connect(dead_url())):
+        for use in (one.receive, lambda: one.try_send([b"message"])):
             with pytest.raises(ClosedError):
                 use()
 
     def test_a_wrong_url(self) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context.instance()
-        with ZmqBaseSocket(zmq.DEALER, context, reconnect=False) as one, pytest.raises(LocalProtocolError):
-            one.connect("nonsense")
+        with pytest.raises(ConfigurationError):
+            ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), "http://nonsense")

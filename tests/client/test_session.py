@@ -133,7 +133,7 @@ class TestFindingTheLeader:
         sink = driver.update(deadline_s=60)
         driver.advance(59.9)
         asked = [message.url for message in driver.read()]
-        passes = 59.9 / (3 * TIMEOUT_S + GRACE_S)
+        passes = 1 + 59.9 / (3 * 4 * TIMEOUT_S + GRACE_S)  # the timeout doubles twice
         assert set(asked) == set(URLS.values())
         assert 3 * (passes - 1) <= len(asked) <= 3 * (passes + 1)
         assert sink.pending

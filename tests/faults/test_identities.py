@@ -80,7 +80,7 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
     )
     assert all(peers.has_said(each, "ignoring peer '3'") for each in "12")
     urls = (peers.urls["1"], peers.urls["2"])
-    silent = [f"the peer at {url} accepts connections but has not answered" for url in urls]
+    silent = [f"the peer at {url} accepts connections but does not respond" for url in urls]
     wait_for(lambda: any(text in caplog.text for text in silent), "a warning of the peer that asks")
     with ZmqRaftClient(urls[0], secret="another") as client:
         update = client.submit_update(b"x")
@@ -98,7 +98,7 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
         update.cancel()
     (warning,) = warnings()
     assert urls[0] in warning
-    assert "does not answer" in warning
+    assert "does not respond" in warning
 
 
 def test_a_copy_of_a_data_directory(peers: Peers, tmp_path: Path) -> None:

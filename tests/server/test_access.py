@@ -262,7 +262,7 @@ def test_a_client_is_told_why_it_does_not_get_in(
     stranger = make_keys(tmp_path / "others") / "writer"
     other_key = Keys(stranger).public
     reasons = {
-        (with_key(peer.url, other_key), stranger): f"has no keys, or another one than {other_key}",
+        (with_key(peer.url, other_key), stranger): f"uses keys, but keeps closing handshakes for the key {other_key}",
         (peer.url, stranger): f"does not accept the key of this program: add its public key, {other_key}",
         (peer.url, None): "accepts only encrypted connections: set keys to the path of a key file",
     }

@@ -20,7 +20,6 @@ from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import new_request_id
-from zmqraft.server import rpc_socket
 from zmqraft.server.builder import build_peer
 
 COUNT = 3000
@@ -246,9 +245,8 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
         hostile.join()
 
 
-def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path) -> None:
     """libzmq drops the connection and never opens it again, so the peer has to."""
-    monkeypatch.setattr(rpc_socket, "_STUCK_AFTER", 0.2)
     settings = cluster_settings(tmp_path, 2)[0]
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other, build_peer(settings):
         other.linger = 0

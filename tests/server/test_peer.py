@@ -166,11 +166,14 @@ def test_a_port_in_use_is_a_configuration_error(tmp_path: Path, settings: Settin
 
 
 @pytest.mark.parametrize(
-    ("host", "reason"), [("192.0.2.1", ".*; .* set bind"), ("nowhere.invalid", "there is no host")]
+    ("host", "reason"), [("192.0.2.1", ".*; .* set bind"), ("nowhere.invalid", "the host name does not resolve")]
 )
-def test_an_address_of_another_machine_cannot_be_bound(settings: Settings, host: str, reason: str) -> None:
+def test_an_address_of_another_machine_cannot_be_bound(
+    settings: Settings, host: str, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Both are reserved for documentation and tests, so no machine has them."""
     forwarded = Settings(id="1", peers=(PeerAddress("1", f"{host}:8047"),), secret=SECRET, data=settings.data)
+    monkeypatch.setattr("zmqraft.server.binding._OWN_NAME_TIMEOUT_S", 0.1)
     with pytest.raises(ConfigurationError, match=f"cannot bind tcp://{host}:8047: {reason}"):
         build_peer(forwarded).__enter__()
 
@@ -599,11 +602,12 @@ def test_only_a_peer_that_never_answers_is_blamed(
     monkeypatch.setattr(rpc_socket, "time", SimpleNamespace(monotonic=lambda: now))
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other:
         url = f"tcp://127.0.0.1:{other.bind_to_random_port('tcp://127.0.0.1')}"
-        with contextlib.closing(rpc_socket.ZmqRpcSocket(context, url, reconnect_interval_ms=50)) as link:
+        with contextlib.closing(rpc_socket.ZmqRpcSocket(context, url, routing_id=lambda: b"link")) as link:
+            wait_for(lambda: link.maintain(0.0) or link.established, "the connection")
             for message_type, pause in [(b"zmqraft", 2)] * 5 + [(b"+", 60)] * 3 + [(b"+", 2)] * 4:
                 assert not caplog.messages
                 wait_for(lambda frames=[b"id", message_type]: link.send(frames), "room for the message")
                 other.recv()
                 now += pause
         (warning,) = caplog.messages
-        assert f"{url} accepts connections but has not answered" in warning
+        assert f"{url} accepts connections but does not respond" in warning

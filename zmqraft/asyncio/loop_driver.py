@@ -21,7 +21,6 @@ from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.base import PendingRequest
 from zmqraft.client.driver import Command, Driver
 from zmqraft.client.session import ClientSession
-from zmqraft.client.sockets import ZmqBaseSocket
 from zmqraft.errors import ClosedError, ConfigurationError
 
 #: How often the sockets are checked before the event loop gets to do other things.
@@ -107,7 +106,7 @@ class LoopDriver(Driver):
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
             )
         super().__init__(session, options)
-        self._descriptors: dict[ZmqBaseSocket, int] = {}
+        self._descriptors: dict[zmq.Socket[bytes], int] = {}
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -178,16 +177,21 @@ class LoopDriver(Driver):
             self._scheduled = True
             self._loop.call_soon(self._turn)
 
-    def _opened(self, opened: ZmqBaseSocket) -> None:
-        descriptor = int(opened.socket.getsockopt(zmq.FD))
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
+        descriptor = int(opened.getsockopt(zmq.FD))
         self._descriptors[opened] = descriptor
         self._loop.add_reader(descriptor, self._wake)
+        self._loop.add_reader(monitor_fd, self._connection_changed)
 
-    def _closing_socket(self, closing: ZmqBaseSocket) -> None:
-        descriptor = self._descriptors.pop(closing)
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
         # A closed loop watches nothing.
         with contextlib.suppress(RuntimeError):
-            self._loop.remove_reader(descriptor)
+            self._loop.remove_reader(self._descriptors.pop(closing))
+            self._loop.remove_reader(monitor_fd)
+
+    def _connection_changed(self) -> None:
+        super()._connection_changed()
+        self._wake()
 
     # --- a turn -----------------------------------------------------------------------------------------------------
 

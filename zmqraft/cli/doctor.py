@@ -19,8 +19,10 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, configure_logging
 from zmqraft.cli.peer_lists import Peers
 from zmqraft.errors import ConfigurationError, ZmqRaftError
+from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, read_mechanism
 from zmqraft.protocol.keys import check_private
-from zmqraft.protocol.url import NO_KEY, split_key, with_key
+from zmqraft.protocol.outgoing import Problem
+from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
 from zmqraft.server.config_file import load_settings
 from zmqraft.server.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
@@ -30,11 +32,6 @@ from zmqraft.utils import PeerAnswer, ask_peers
 _STATUS_STOPPED: Final = 3
 #: When to look again whether something was only the matter of a moment, in seconds.
 _LOOK_AGAIN_S: Final = 2.0
-#: How ZeroMQ greets (https://rfc.zeromq.org/spec/23/): with a signature and the version. The answer also contains the
-#: mechanism. Whoever names another one is cut off.
-_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\3\0"
-_MECHANISM: Final = slice(12, 32)
-_PLAIN, _ENCRYPTED = "NULL", "CURVE"
 
 #: What is wrong if there is no connection, and what to do about it.
 _TROUBLES: Final = {
@@ -53,6 +50,10 @@ _TROUBLES: Final = {
     "frozen": (
         "{url}, the url of {id}, takes connections but is silent: the process is frozen, or it is another program.",
         "See which process it is. If it is {id}, somebody has stopped it, or its machine is overloaded: restart it.",
+    ),
+    "hangs up": (
+        "{url}, the url of {id}, accepts connections and closes them without a response.",
+        "If a proxy or a forwarded port is in front of {id}, check that {id} runs behind it.",
     ),
     "other program": (
         "Another program listens at {url}, the url of {id}.",
@@ -147,15 +148,11 @@ def _ask(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str, P
 
 def _connect(url: str, address: ClusterAddress) -> str:
     """Return "" if a peer could answer at a url, and otherwise a key of `_TROUBLES`."""
-    place, key = split_key(url)
-    host, _, port = place.removeprefix("tcp://").rpartition(":")
-    greeting = b""
+    _, key = split_key(url)
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), address.timeout_s) as connection:
+        with socket.create_connection(host_and_port(url), address.timeout_s) as connection:
             try:
-                connection.sendall(_GREETING)
-                while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
-                    greeting += part
+                mechanism = read_mechanism(connection)
             except TimeoutError:
                 return "frozen"
     except ConnectionRefusedError:
@@ -163,11 +160,12 @@ def _connect(url: str, address: ClusterAddress) -> str:
     except socket.gaierror:
         return "unknown host"
     except OSError:
-        return "other program" if greeting else "unreachable"
-    mechanism = greeting[_MECHANISM].rstrip(b"\0").decode("latin-1")
-    if mechanism not in (_PLAIN, _ENCRYPTED):
+        return "unreachable"
+    if mechanism is None:
+        return "hangs up"
+    if mechanism not in (PLAIN, ENCRYPTED):
         return "other program"
-    if (mechanism == _ENCRYPTED) == (address.keys is not None and key != NO_KEY):
+    if (mechanism == ENCRYPTED) == (address.keys is not None and key != NO_KEY):
         return ""
     return "keys needed" if address.keys is None else "no keys"
 
@@ -198,9 +196,8 @@ def _trouble(peer_id: str, url: str, connection: str, answer: PeerAnswer, addres
             return reason
         wrong, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in _TROUBLES[connection])
         return Finding(connection, (peer_id,), wrong, remedy)
-    if address.keys is not None and answer.problem is not None:
+    if isinstance(answer.problem, Problem) and answer.problem.failure.is_about_keys:
         wrong, _, remedy = answer.problem.partition(": ")
-        remedy = remedy or f"start {peer_id} with the key that belongs to its address"
         return Finding("wrong key", (peer_id,), f"{peer_id}: {wrong}.", f"{remedy[0].upper()}{remedy[1:]}.")
     return None
 

@@ -34,6 +34,14 @@ _NEW_LEADERS_MAX, _NEW_LEADERS_SECONDS = 3, 600.0
 _LOG_SIZE_MAX: Final = 10**9
 #: The kinds of findings about peers that may well answer others.
 _REFUSALS: Final = ("keys needed", "no keys", "wrong key")
+#: What to do about a link between two members, by the ``failure`` in its status.
+_LINK_REMEDIES: Final = {
+    "unresolved": "Check DNS and /etc/hosts on the machine of {source}.",
+    "refused": "Check that this is the address of {target}, that it listens there (router.bind), and the firewalls.",
+    "timed_out": "Check that this is the address of {target}, and the routes and firewalls from {source} to it.",
+    "no_socket": "Check the limit of open files of {source}, and that its machine supports this address family.",
+}
+_LINK_REMEDY: Final = "Check that this address leads from the machine of {source} to {target}, and the logs of both."
 #: How a peer says that its log waits for consumers. Names can occur in other reasons, too.
 _WAITS_FOR_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
 
@@ -195,14 +203,31 @@ def _leader(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _links(cluster: Cluster) -> Iterator[Finding]:
+    # A peer with another url in the file has probably moved, and the others still look for it at its old address.
+    targets = [
+        peer for peer in cluster.up if cluster.listed.get(peer.id, cluster.members[peer.id]) == cluster.members[peer.id]
+    ]
+    broken = set()
+    for source in cluster.up:
+        for peer in targets:
+            link = source.status.get("links", {}).get(peer.id)
+            if link is not None and link["problem"] is not None:
+                broken.add((source.id, peer.id))
+                yield Finding(
+                    "broken link",
+                    (source.id, peer.id),
+                    f"{source.id} cannot reach {peer.id}, although both respond here: {link['problem']}.",
+                    _LINK_REMEDIES.get(link["failure"], _LINK_REMEDY).format(source=source.id, target=peer.id),
+                    may_pass=True,
+                )
     if cluster.leader is None:
         return
     leader, _ = cluster.leader
-    for peer in cluster.up:
+    for peer in targets:
         follower = leader.status.get("followers", {}).get(peer.id)
         leads = peer.answer.log is not None and peer.answer.log.is_leader
-        if cluster.listed.get(peer.id, cluster.members[peer.id]) != cluster.members[peer.id]:
-            continue  # It has probably moved, and the leader still looks for it at its old address.
+        if (leader.id, peer.id) in broken:
+            continue
         if follower is not None and follower["contactSeconds"] > _SILENCE_MAX and not leads:
             yield Finding(
                 "cut off",
@@ -224,8 +249,8 @@ def _silent(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "silent",
             tuple(peer.id for peer in silent),
-            f"No answer from {names(peer.id for peer in silent)}, although they run: perhaps you have a wrong secret.",
-            "Use the secret of the cluster. If you do, the peers hang: look at their logs and their disks.",
+            f"No answer from {names(peer.id for peer in silent)}, although they accept connections.",
+            "Look at their logs: a peer says there if it ignores a client, and why. If they say nothing, they hang.",
         )
         return
     for peer in silent:
@@ -241,8 +266,8 @@ def _silent(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "hangs",
                 (peer.id,),
-                f"{peer.id} accepts connections but does not answer: it hangs, perhaps because of its disk.",
-                f"Look at the log and the disk of {peer.id}, and restart it.",
+                f"{peer.id} accepts connections but does not respond to requests.",
+                f"Look at the log and the disk of {peer.id}. If it hangs, restart it.",
             )
 
 

@@ -20,8 +20,9 @@ from zmqraft.client.session import ClientSession
 from zmqraft.client.sockets import ZmqBaseSocket
 from zmqraft.client.subscription import Feed
 from zmqraft.constants import BROADCAST_HEAD_FRAMES
-from zmqraft.errors import ClosedError, LocalProtocolError
-from zmqraft.protocol.keys import Handshake, Keys, explain
+from zmqraft.errors import ClosedError, ConfigurationError
+from zmqraft.protocol.keys import Keys
+from zmqraft.protocol.outgoing import Failure, set_options
 
 _log = logging.getLogger("zmqraft.client")
 
@@ -29,8 +30,8 @@ _log = logging.getLogger("zmqraft.client")
 _TURN_MESSAGES_MAX = 500
 #: How many published messages can wait in the socket for a slow consumer. Further ones are lost.
 _PUBLISHED_MAX = 1000
-#: How often to look whether a peer has accepted or refused a connection with keys, in seconds.
-_HANDSHAKE_INTERVAL = 0.05
+#: The kernel is asked at most this often whether bytes are moving, in seconds.
+_PROGRESS_INTERVAL_S = 0.02
 #: Room in the receive queue, in addition to two replies for each update in flight.
 _RECEIVE_QUEUE_MIN = 1000
 
@@ -65,26 +66,28 @@ class Driver(ABC):
         #: The session's connection, and the one to the publisher.
         self.dealer: ZmqBaseSocket | None = None
         self.subscriber: ZmqBaseSocket | None = None
-        #: Connected to all of ``session.others``.
-        self.others: ZmqBaseSocket | None = None
+        #: One for each of ``session.others``, starting with the one that gets the next request.
+        self.others: list[ZmqBaseSocket] = []
         #: Whether the DEALER had no room for the next message.
         self.blocked = False
         self._session = session
         self._feed: Feed | None = None
         self._options = options
         self._keys: Keys | None = cast("Keys | None", options.keys)
-        # When to look again whether the peer has accepted a connection with keys; infinity once it has.
-        self._look_at = math.inf
+        # When to advance the connections, and when to check their progress.
+        self._advance_at = math.inf
+        self._progress_at = -math.inf
+        # When the last complete message was read from the dealer and from the subscriber.
+        self._replied_at = self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
         self._link = 0
-        self._url: str | None = None
         self._other_urls: tuple[str, ...] = ()
         self._generation = 0
-        # Whether a peer has ever answered, and the peers that were reported because they accept connections but do not.
-        self._has_heard = False
-        self._reported: set[str] = set()
+        self._reported: set[tuple[str, Failure]] = set()
+        session.diagnose = self._diagnose
         if options.socket_options:
-            self._new_socket(zmq.DEALER).close()  # if an option is wrong, raise an error here
+            with self._context.socket(zmq.DEALER) as trial:  # if an option is wrong, raise an error here
+                set_options(trial, options.socket_options)
 
     # --- for clients ------------------------------------------------------------------------------------------------
 
@@ -144,12 +147,15 @@ class Driver(ABC):
     # --- for subclasses, which wait for the sockets -----------------------------------------------------------------
 
     @abstractmethod
-    def _opened(self, opened: ZmqBaseSocket) -> None:
-        """Start to watch a new socket."""
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
+        """Start to watch a new socket. When ``monitor_fd`` is readable, call `_connection_changed` and `step`."""
 
     @abstractmethod
-    def _closing_socket(self, closing: ZmqBaseSocket) -> None:
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Stop watching a socket, which is about to be closed."""
+
+    def _connection_changed(self) -> None:
+        self._advance_at = -math.inf
 
     @property
     def paused(self) -> bool:
@@ -158,12 +164,13 @@ class Driver(ABC):
 
     def step(self, now: float) -> None:
         """Do what is due, open the connections that are needed now, and send as much as there is room for."""
+        if now >= self._advance_at:
+            self._advance(now)
+        if now >= self._progress_at:
+            self._check_progress(now)
         self._session.tick(now)
         if self._feed is not None:
             self._feed.tick(now)
-        if now >= self._look_at:
-            self._look_at = now + _HANDSHAKE_INTERVAL
-            self._check_handshake(now)
         self._follow()
         self._flush()
 
@@ -173,7 +180,8 @@ class Driver(ABC):
         if self.dealer is None:
             return 0
         messages = self.dealer.receive_many(_TURN_MESSAGES_MAX)
-        self._has_heard = self._has_heard or bool(messages)
+        if messages:
+            self._replied_at = now
         for frames in messages:
             if self._link != session.link:
                 break  # the remaining messages come from an old connection
@@ -183,9 +191,9 @@ class Driver(ABC):
     def receive_hints(self, now: float) -> int:
         """Handle the answers of other peers. Return how many there were."""
         session = self._session
-        if self.others is None:
+        if not self.others:
             return 0
-        messages = self.others.receive_many(_TURN_MESSAGES_MAX)
+        messages = [frames for other in self.others for frames in other.receive_many(_TURN_MESSAGES_MAX)]
         for frames in messages:
             if self._other_urls != session.others:
                 break  # the session has found the leader, and later answers may be outdated
@@ -202,6 +210,7 @@ class Driver(ABC):
                 break
             frames, entries = message
             feed.receive(frames, now, entries)
+            self._published_at = now
             count += 1
         return count
 
@@ -210,15 +219,15 @@ class Driver(ABC):
         dealer, subscriber = self.dealer, self.subscriber
         if dealer is not None and dealer.events() & (_READABLE | (_WRITABLE if self.blocked else 0)):
             return True
-        if self.others is not None and self.others.events() & _READABLE:
+        if self.others and any(other.events() & _READABLE for other in self.others):
             return True
         return subscriber is not None and not self.paused and bool(subscriber.events() & _READABLE)
 
     def next_time(self) -> float | None:
         """Return when `step` must be called at the latest, or None if nothing happens before a message arrives."""
         times = [self._session.next_time(), self._feed.next_time() if self._feed is not None else None]
-        if self._look_at < math.inf:
-            times.append(self._look_at)
+        if self._advance_at < math.inf:
+            times.append(self._advance_at)
         return min((t for t in times if t is not None), default=None)
 
     def _failed(self, cause: BaseException) -> ClosedError:
@@ -237,103 +246,109 @@ class Driver(ABC):
             self._feed.close(error)
 
     def _close_sockets(self) -> None:
-        for owned in (self.dealer, self.others, self.subscriber):
+        for owned in (self.dealer, self.subscriber, *self.others):
             if owned is not None:
-                self._closing_socket(owned)
                 owned.close()
-        self.dealer = self.others = self.subscriber = None
+        self.dealer, self.subscriber, self.others = None, None, []
 
     def _follow(self) -> None:
-        if self._link != self._session.link:
-            self._report_silence()
-            self._link, self._url = self._session.link, self._session.url
-            self.dealer = self._replace(self.dealer, zmq.DEALER, self._url)
-            self._look_at = math.inf if self._keys is None or self.dealer is None else 0.0
-            self.blocked = False
-        if self._other_urls != self._session.others:
-            self._other_urls = self._session.others
-            self.others = self._replace(self.others, zmq.DEALER, *self._other_urls)
-        feed = self._feed
+        """Replace the connections that the session or the feed no longer wants."""
+        session, feed = self._session, self._feed
+        if self._link != session.link:
+            self._link, self.blocked = session.link, False
+            self._abandon(self.dealer)
+            self.dealer = self._connect(session.url)
+        if self._other_urls != session.others:
+            self._other_urls = session.others
+            self._abandon(*self.others)
+            self.others = [*filter(None, map(self._connect, session.others))]
         if feed is not None and self._generation != feed.generation:
             self._generation = feed.generation
-            self.subscriber = self._replace(self.subscriber, zmq.SUB, feed.url)
-            if self.subscriber is not None:
-                self.subscriber.subscribe(feed.topic)
+            self._abandon(self.subscriber)
+            self.subscriber = self._connect(feed.url, feed.topic)
 
-    def _check_handshake(self, now: float) -> None:
-        """Go on at once if a connection with keys was refused."""
-        url, handshake = self._url, Handshake.ACCEPTED if self.dealer is None else self.dealer.handshake()
-        if handshake is Handshake.PENDING:
-            return
-        self._look_at = math.inf
-        if handshake is Handshake.ACCEPTED or url is None or self._keys is None:
-            return
-        self._report(url, explain(handshake, url, self._keys))
-        self._session.refused(now)
+    def _abandon(self, *connections: ZmqBaseSocket | None) -> None:
+        for connection in filter(None, connections):
+            connection.abandon(self.now())
 
-    def _report_silence(self) -> None:
-        """Warn about a peer that does not answer, if its connection says why."""
-        if self._has_heard or self._url is None or self.dealer is None or self._keys is not None:
-            return
-        handshake = self.dealer.handshake()
-        if handshake is Handshake.ACCEPTED:
-            reason = "accepts connections but does not answer: check that the client has the secret of the cluster"
-            self._report(self._url, f"{self._url} {reason}")
-        elif handshake is not Handshake.PENDING:
-            self._report(self._url, explain(handshake, self._url, None))
-
-    def _report(self, url: str, problem: str) -> None:
-        """Log a problem with a peer once, and let the errors of requests mention it."""
-        self._session.problem = problem
-        if url not in self._reported:
-            self._reported.add(url)
-            _log.warning("%s", problem)
-
-    def _replace(self, old: ZmqBaseSocket | None, socket_type: int, *wanted: str | None) -> ZmqBaseSocket | None:
-        """Close a socket, and return a new one that is connected to all ``wanted`` urls, or None if there are none."""
-        if old is not None:
-            self._closing_socket(old)
-            old.close()
-        urls = [url for url in wanted if url is not None]
-        if not urls:
+    def _connect(self, url: str | None, topic: bytes | None = None) -> ZmqBaseSocket | None:
+        """Return a new DEALER connection, or a SUB connection if there is a topic."""
+        if url is None:
             return None
-        _log.debug("connecting to %s", ", ".join(urls))
-        new = self._new_socket(socket_type)
+        _log.debug("connecting to %s", url)
+        options: dict[int, int | bytes] = {zmq.MAXMSGSIZE: self._options.frame_size_max}
+        if topic is None:
+            options[zmq.RCVHWM] = _RECEIVE_QUEUE_MIN + 2 * self._options.in_flight_max
+        else:
+            options.update({zmq.RCVHWM: _PUBLISHED_MAX, zmq.SUBSCRIBE: topic})
+        options.update(self._options.socket_options or {})
+        self._connection_changed()
+        socket_type = zmq.DEALER if topic is None else zmq.SUB
         try:
-            # Without keys, most clients get an answer over their first connection and do not need a monitor.
-            if self._keys is not None or (socket_type == zmq.DEALER and self._link > 1 and not self._has_heard):
-                new.monitor()
-            for url in urls:
-                new.connect(url)
-        except LocalProtocolError as error:
+            return ZmqBaseSocket(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
+        except ConfigurationError as error:
             # To the session, this looks like a silent peer.
-            _log.warning("%s", error)
-            new.close()
+            _log.warning("cannot connect to %r: %s", url, error)
             return None
-        self._opened(new)
-        return new
 
-    def _new_socket(self, socket_type: int) -> ZmqBaseSocket:
-        replies_max = _RECEIVE_QUEUE_MIN + 2 * self._options.in_flight_max
-        return ZmqBaseSocket(
-            socket_type,
-            self._context,
-            reconnect=socket_type == zmq.SUB,
-            receive_queue_max=_PUBLISHED_MAX if socket_type == zmq.SUB else replies_max,
-            frame_size_max=self._options.frame_size_max,
-            options=self._options.socket_options,
-            keys=self._keys,
-        )
+    def _advance(self, now: float) -> None:
+        """Let the connections handle their events, and tell the session what has happened to its own."""
+        self._follow()
+        session, dealer = self._session, self.dealer
+        active = [*filter(None, (self.subscriber, *self.others))]
+        for connection in active:
+            connection.advance(now)
+        if dealer is not None:
+            established = dealer.established
+            dealer.advance(now)
+            if dealer.established > established:
+                session.connected(dealer.setup_s, now, again=established > 0)
+                self._link = session.link
+            if dealer.failure is not None:
+                self.receive_replies(now)
+                if self._link == session.link:
+                    session.refused(now)
+            # An idle client does not keep retrying. Its next message does that; see `_flush`.
+            if dealer.failure is None or session.request_count:
+                active.append(dealer)
+        self._advance_at = min((connection.deadline for connection in active), default=math.inf)
+
+    def _check_progress(self, now: float) -> None:
+        """Keep timeouts from firing while a handshake or a large message is crossing the link."""
+        self._progress_at = now + _PROGRESS_INTERVAL_S
+        if self.dealer is not None and self._link == self._session.link:
+            self._session.progressed(self.dealer.progress_at(self._replied_at, now))
+        if self.subscriber is not None and self._feed is not None:
+            self._feed.progressed(self.subscriber.progress_at(self._published_at, now) + self.subscriber.setup_s)
+
+    def _diagnose(self) -> str | None:
+        """Return what was observed on the session's connection. Log it once if it is unlikely to pass."""
+        dealer = self.dealer
+        if dealer is None or self._link != self._session.link:
+            return None
+        failure = dealer.diagnose()
+        if failure is Failure.NO_RESPONSE and self._session.has_heard:
+            return None
+        problem = dealer.explain(failure)
+        never_worked = self._replied_at == -math.inf and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
+        if (failure.is_about_keys or never_worked) and (dealer.url, failure) not in self._reported:
+            self._reported.add((dealer.url, failure))
+            _log.warning("%s", problem)
+        return problem
 
     def _flush(self) -> None:
         dealer, session = self.dealer, self._session
-        if self.others is not None and (question := session.take_question()) is not None:
-            self.others.try_send(question)  # a DEALER sends each question to another peer
+        other = next((each for each in self.others if each.connected), None) if self.others else None
+        if other is not None and (request := session.take_question()) is not None:
+            other.try_send(request)
+            self.others.remove(other)
+            self.others.append(other)
         if dealer is None:
             return
         while (frames := session.next_frames()) is not None:
             if not dealer.try_send(frames):
-                self.blocked = True
+                self.blocked = dealer.connected
+                self._advance_at = min(self._advance_at, dealer.deadline)
                 return
             session.sent()
         self.blocked = False

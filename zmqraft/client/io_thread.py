@@ -107,7 +107,7 @@ class IoThread(Driver):
         self._closing = False
         self._ended = False
         # The events that each socket is polled for.
-        self._polled: dict[ZmqBaseSocket, int] = {}
+        self._polled: dict[zmq.Socket[bytes], int] = {}
         self._poller = zmq.Poller()
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
@@ -167,13 +167,15 @@ class IoThread(Driver):
 
     # --- in the thread ----------------------------------------------------------------------------------------------
 
-    def _opened(self, opened: ZmqBaseSocket) -> None:
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
         self._polled[opened] = zmq.POLLIN
-        self._poller.register(opened.socket, zmq.POLLIN)
+        self._poller.register(opened, zmq.POLLIN)
+        self._poller.register(monitor_fd, zmq.POLLIN)
 
-    def _closing_socket(self, closing: ZmqBaseSocket) -> None:
-        if self._polled.pop(closing) and closing.socket in self._poller:
-            self._poller.unregister(closing.socket)
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+        if self._polled.pop(closing):
+            self._poller.unregister(closing)
+        self._poller.unregister(monitor_fd)
 
     def _run(self) -> None:
         error = ClosedError("the client was closed")
@@ -211,8 +213,8 @@ class IoThread(Driver):
         return True
 
     def _watch(self, polled: ZmqBaseSocket | None, events: int) -> None:
-        if polled is not None and self._polled[polled] != events:
-            self._polled[polled] = events
+        if polled is not None and polled.socket is not None and self._polled[polled.socket] != events:
+            self._polled[polled.socket] = events
             self._poller.modify(polled.socket, events)
 
     def _poll(self, now: float) -> None:
@@ -221,10 +223,12 @@ class IoThread(Driver):
                 self._drain_wake()
             elif events & zmq.POLLIN and self.dealer is not None and polled is self.dealer.socket:
                 self.receive_replies(time.monotonic())
-            elif events & zmq.POLLIN and self.others is not None and polled is self.others.socket:
-                self.receive_hints(time.monotonic())
-            elif events & zmq.POLLIN:
+            elif isinstance(polled, int):
+                self._connection_changed()
+            elif self.subscriber is not None and polled is self.subscriber.socket:
                 self.receive_published(time.monotonic())
+            elif events & zmq.POLLIN:
+                self.receive_hints(time.monotonic())
 
     def _timeout_ms(self, now: float) -> int:
         at = self.next_time()

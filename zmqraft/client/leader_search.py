@@ -14,6 +14,8 @@ from zmqraft.protocol.url import parse_url, split_key
 
 #: A configuration with more peers than this must be malicious. The rest of it is ignored.
 PEERS_MAX = 1000
+#: An error message describes at most this many peers.
+_PROBLEMS_MAX = 5
 
 
 class LeaderSearch:
@@ -33,6 +35,8 @@ class LeaderSearch:
         self._silent: set[str] = set()
         #: Whether each peer has answered when this search last asked it.
         self._answers: dict[str, bool] = {}
+        #: What was observed on the connections to those that have not.
+        self._problems: dict[str, str] = {}
         self.learn(())
 
     @property
@@ -71,6 +75,7 @@ class LeaderSearch:
         """
         self._asked = set()
         self._answers = {}
+        self._problems = {}
         self._silent = set() if suspect is None else {suspect}
         self._passed_over = self._unless_all(self._silent)
 
@@ -88,7 +93,7 @@ class LeaderSearch:
         """Note that a peer has answered."""
         self._answers[url] = True
 
-    def silent(self, url: str) -> None:
+    def silent(self, url: str, problem: str | None = None) -> None:
         """Note that a peer did not answer.
 
         The next pass asks it only if another peer names it as the leader, so that the client does not wait for a dead
@@ -96,6 +101,8 @@ class LeaderSearch:
         """
         self._silent.add(url)
         self._answers[url] = False
+        if problem is not None:
+            self._problems[url] = problem
 
     def next_pass(self) -> None:
         """Start the next pass. It skips peers that were silent in the last one."""
@@ -103,10 +110,15 @@ class LeaderSearch:
         self._asked = set()
         self._silent = set()
 
+    @property
+    def has_responses(self) -> bool:
+        """Whether any peer responded to its latest request in this search."""
+        return any(self._answers.values())
+
     def explain(self) -> str | None:
-        """Say that there is no leader, and which peers are missing. Return None if no peer has answered."""
-        if not any(self._answers.values()):
-            return None
+        """Say that there is no leader and which peers are missing, or why no peer responds, if that is known."""
+        if not self.has_responses:
+            return "; ".join([*self._problems.values()][:_PROBLEMS_MAX]) or None
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
         missing = [ids.get(url, split_key(url)[0]) for url, answered in self._answers.items() if not answered]
         return "there is no leader" + (f"; no answer from {', '.join(sorted(missing))}" if missing else "")

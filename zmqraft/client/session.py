@@ -4,12 +4,13 @@ A session knows the pending requests, finds the leader, and decides when to repe
 those for asyncio drive the same `ClientSession`:
 
 - Keep one connection to ``session.url`` (none while that is None), and open a new one whenever ``session.link``
-  changes. A broken connection must not reconnect by itself. Its messages are lost, but the session only notices that
-  the peer is silent, and then sends everything again over a new connection, in the original order.
+  changes. A broken connection must not reconnect silently. The session sends everything again, in the original order,
+  after a timeout or when `connected` reports a new connection.
+- Optionally, report what happens on the connection with `connected`, `refused` and `progressed`.
 - Send what `next_frames` returns, and then call `sent`. If the socket has no room, try again later.
 - Pass every message of the current connection to `receive`, and call `tick` no later than `next_time`.
-- While ``session.others`` contains urls, keep another DEALER that is connected to all of them. Use it to send what
-  `take_question` returns, and pass what it receives to `receive_hint`.
+- While ``session.others`` contains urls, keep a connection to each. Send what `take_question` returns over them in
+  rotation, and pass what they receive to `receive_hint`.
 
 Times are arguments, in seconds of any clock that never goes back. Sinks are called from within these methods.
 
@@ -27,6 +28,10 @@ If the leader is silent for longer than usual, the session asks it whether it st
 at once, even if an update takes long. If there is no answer, the session asks the other peers in turn who leads, over a
 second connection, until one of them names a new leader. Meanwhile it keeps the first connection, because the old leader
 may just be slow.
+
+Timeouts follow the link. They grow by the time that the connection took to set up, and do not run while bytes of an
+incomplete message are moving. Before the session gives up on a leader, it also allows for the size of its requests, and
+backs off if it has given up on the same one before. The other peers are polled meanwhile, so failover is not delayed.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ import logging
 import math
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zmqraft.client.leader_search import LeaderSearch
 from zmqraft.client.requests import ClusterInfo, Request, SessionCounters, Silence, decode_cluster_info
@@ -71,6 +76,12 @@ _OTHERS_MAX = 5
 _HINT_ID = b"\x01"
 #: A reply to a message that this client may not send: id, marker, reason.
 _DENIED_FRAMES = 3
+#: Requests of at least this many bytes get extra time to reach the leader and its followers, in bytes per second.
+_LARGE_SIZE = 64 * 1024
+_RATE_MIN = 500_000
+#: The limits of the backoff for requests and for the leader search, as multiples of the timeout.
+_BACKOFF_MAX = 16
+_PROBE_BACKOFF_MAX = 4
 
 
 class _Phase(enum.Enum):
@@ -152,7 +163,17 @@ class ClientSession:
         self.closed = False
         #: Why a peer does not answer, if that is known. Errors about missing replies mention it.
         self.problem: str | None = None
-        self._timeout_s = timeout_s
+        #: Returns what the owner has observed on the current connection, if that explains a missing response.
+        self.diagnose: Callable[[], str | None] = lambda: None
+        #: Whether the peer has responded on the current connection.
+        self.has_heard = False
+        self._base_timeout_s = self._timeout_s = timeout_s
+        self._backoff = self._probe_backoff = 1
+        self._has_probe_timed_out = False
+        #: The peer that ``_backoff`` applies to.
+        self._timed_out_url: str | None = None
+        #: When the connection last made progress without a response, and until when overdue requests are left alone.
+        self._progress_at = self._extended_until = -math.inf
         self._grace_delay_s = grace_delay_s
         self._heartbeat_s = heartbeat_s
         self._members_interval_s = heartbeat_s if heartbeat_s > 0 else members_interval_s
@@ -254,7 +275,8 @@ class ClientSession:
 
     def look_for_leader(self, now: float) -> None:
         """Search again, because there may be a new leader, or the old one may be dead."""
-        if self._phase is _Phase.READY:
+        is_receiving = self._waiting and self._progress_at > max(self._heard_at, now - self._timeout_s)
+        if self._phase is _Phase.READY and not is_receiving:
             self._lost(now)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
@@ -277,6 +299,7 @@ class ClientSession:
             self._denied(request, frames[2].decode(errors="replace"))
             return
         self.problem = None
+        self.has_heard = True
         # A busy leader may take longer, so give it twice the time that this reply took.
         patience_s = 2 * (now - request.touched)
         if patience_s < self._question_interval_s:
@@ -284,12 +307,15 @@ class ClientSession:
         self._patience_s = patience_s
         self._question_at = now + patience_s
         self.others = ()
+        is_prompt = self._backoff > 1 and request.id in self._table and now < request.touched + self._timeout_s
         try:
             request.receive(frames[1:], self, now)
         except RemoteProtocolError:
             self.counters.malformed_replies += 1
         else:
             self._heard_at = now
+            if is_prompt and request.id not in self._waiting:
+                self._backoff = 1
 
     def _denied(self, request: Request, reason: str) -> None:
         if request.id in self._table:
@@ -297,10 +323,35 @@ class ClientSession:
         else:
             self.problem = reason
 
-    def refused(self, now: float) -> None:
-        """Note that the peer has refused the current connection, and go on with the next one.
+    def connected(self, setup_s: float, now: float, *, again: bool = False) -> None:
+        """Note that the connection to ``url`` is established.
 
-        The client of a single peer waits for the timeout instead, as if the peer were silent.
+        Args:
+            setup_s: How long the TCP and ZeroMQ handshakes took, in seconds.
+            now: The current time.
+            again: Whether it replaces one that has ended. Then ``link`` changes, and stands for this connection.
+        """
+        if again:
+            self._connect(self.url)
+            if self.follows_leader:
+                self._peers.begin(None)
+                self._probe(now)
+            else:
+                self._become_ready(now)
+        self._timeout_s = self._base_timeout_s + setup_s
+        self.progressed(now)
+
+    def progressed(self, at: float) -> None:
+        """Note that bytes of a handshake or an incomplete message moved at this time. Timeouts count from then."""
+        if at > self._progress_at:
+            self._progress_at = at
+            if self._phase is _Phase.PROBING:
+                self._phase_ends = max(self._phase_ends, at + self._timeout_s)
+
+    def refused(self, now: float) -> None:
+        """Note that the current connection has failed. A search goes on with the next peer.
+
+        If it was the connection to the leader, polling the other peers finds a successor sooner than a search.
         """
         if self._phase is _Phase.PROBING:
             self._phase_over(now)
@@ -344,7 +395,7 @@ class ClientSession:
         if self._phase is _Phase.READY:
             times.append(self._heartbeat_at if not self._unanswered else -math.inf)
             if self._waiting:
-                times.append(next(iter(self._waiting.values())).touched + self._timeout_s)
+                times.append(max(next(iter(self._waiting.values())).touched + self._timeout_s, self._extended_until))
                 times.append(self._question_at)
         elif self._phase is _Phase.IDLE and self._wanted:
             return -math.inf
@@ -358,6 +409,7 @@ class ClientSession:
             problem = self.problem
             if problem is None and self._phase in (_Phase.PROBING, _Phase.PAUSED):
                 problem = self._peers.explain()
+            problem = problem or self.diagnose()
             reason = "" if problem is None else f" ({problem})"
             self._remove(request)
             for single in request.singles():
@@ -370,6 +422,7 @@ class ClientSession:
         elif self._phase is _Phase.READY:
             self._tick_ready(now)
         elif now >= self._phase_ends:
+            self._has_probe_timed_out |= self._phase is _Phase.PROBING
             self._phase_over(now)
 
     def close(self, error: Exception | None = None) -> None:
@@ -539,7 +592,9 @@ class ClientSession:
         """Ask for a new connection, and forget everything about the old one."""
         self.link += 1
         self.url = url
-        self.is_ours = False
+        self.is_ours = self.has_heard = False
+        self._timeout_s = self._base_timeout_s
+        self._progress_at = self._extended_until = -math.inf
         self._outbox.clear()
         self._waiting.clear()
         self._own.clear()
@@ -572,9 +627,16 @@ class ClientSession:
         if url is None:
             self._phase = _Phase.PAUSED
             self._phase_ends = now + self._grace_delay_s
-            return
+            # If every peer times out, the link may just be slow. If one responds, the others are probably down.
+            if self._has_probe_timed_out and not self._peers.has_responses:
+                self._probe_backoff = min(2 * self._probe_backoff, _PROBE_BACKOFF_MAX)
+            self._has_probe_timed_out = False
+        else:
+            self._probe(now)
+
+    def _probe(self, now: float) -> None:
         self._phase = _Phase.PROBING
-        self._phase_ends = now + self._timeout_s
+        self._phase_ends = now + self._timeout_s * self._probe_backoff
         self._ask_own(_Probe(self.secret), now)
 
     def _ask_own(self, question: Request, now: float) -> None:
@@ -591,7 +653,7 @@ class ClientSession:
             self._peers.next_pass()
             self._ask_next(None, now)
         elif self.url is not None:
-            self._peers.silent(self.url)
+            self._peers.silent(self.url, self.diagnose())
             self._ask_next(None, now)
 
     def probed(self, question: Request, frames: Sequence[bytes], now: float) -> None:
@@ -610,6 +672,8 @@ class ClientSession:
         if self._phase is _Phase.PROBING:
             if self.url is not None:
                 self._peers.answered(self.url)
+            if now < question.touched + self._base_timeout_s:
+                self._probe_backoff = 1
             if info.is_leader:
                 self._become_ready(now)
             else:
@@ -639,6 +703,8 @@ class ClientSession:
         self._phase = _Phase.READY
         self._phase_ends = math.inf
         self._heartbeat_at = now + self._members_interval_s
+        if self.url != self._timed_out_url:
+            self._backoff = 1
         self.counters.leaders += self.follows_leader
         for request in sorted(self._table.values(), key=lambda request: request.number):
             self._send_request(request, now)
@@ -649,6 +715,9 @@ class ClientSession:
         while self._waiting and self._phase is _Phase.READY:
             request = next(iter(self._waiting.values()))
             if request.touched + self._timeout_s > now:
+                break
+            self._extended_until = max(self._extended_until, self._progress_at + self._timeout_s)
+            if self._extended_until > now:
                 break
             self._overdue(request, now)
         if self._phase is _Phase.READY and self._unanswered:
@@ -663,7 +732,7 @@ class ClientSession:
     def _overdue(self, request: Request, now: float) -> None:
         if request.silence is Silence.COMMITS:
             if self._committed_at + self._timeout_s <= now:
-                self._lost(now)
+                self._time_out(request, now)
             elif request.sequence < self._overtaken_below:
                 self._repeat(request, now)
             else:
@@ -674,14 +743,28 @@ class ClientSession:
             else:
                 self.await_reply(request, now)
         elif request.silence is Silence.REPLIES or self._own:
-            self._lost(now)
+            self._time_out(request, now)
         else:
             self._check(now)
             self.await_reply(request, now)
 
+    def _time_out(self, request: Request, now: float) -> None:
+        """Give up on the connection, unless the backoff or a large request calls for more time."""
+        size = max(sum(map(len, each.frames)) for each in self._waiting.values())
+        allowed_s = self._timeout_s * self._backoff + (size / _RATE_MIN if size >= _LARGE_SIZE else 0.0)
+        until = max(request.touched, self._progress_at) + allowed_s
+        if until > now:
+            self._extended_until = min(until, now + self._timeout_s)
+            self._question_at = min(self._question_at, now + self._question_interval_s)
+            return
+        self._timed_out_url, self._backoff = self.url, min(2 * self._backoff, _BACKOFF_MAX)
+        if not self.follows_leader:
+            self.problem = self.diagnose()
+        self._lost(now)
+
     def _question_silence(self, now: float) -> None:
         """Ask the leader whether it still leads. If it already owes that answer, ask the next of the other peers."""
-        if self._own:
+        if self._own or now < self._extended_until:
             self.others = tuple(url for url in self._peers.urls if url != self.url)[:_OTHERS_MAX]
             self._question = [_HINT_ID, *_encode_question(self.secret)]
         else:

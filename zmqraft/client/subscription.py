@@ -87,6 +87,11 @@ class Feed(Emitter, ABC):
         self._heard_at = now
         self._received(message)
 
+    def progressed(self, at: float) -> None:
+        """Note that bytes from the publisher arrived at this time, although no message is complete yet."""
+        if self._heard_at is not None and at > self._heard_at:
+            self._heard_at = at
+
     @property
     def paused(self) -> bool:
         """Whether messages should wait in the socket."""

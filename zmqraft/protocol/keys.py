@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import zmq
 from zmq.utils import z85
-from zmq.utils.monitor import recv_monitor_message
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import NO_KEY, split_key
@@ -191,59 +190,3 @@ def new_secret_key() -> str:
 def public_key_of(secret: str) -> str:
     """Return the public key that belongs to a secret key."""
     return z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret)))).hex()
-
-
-class Handshake(enum.Enum):
-    """How the beginning of a connection has ended."""
-
-    #: Nothing is known yet.
-    PENDING = enum.auto()
-    ACCEPTED = enum.auto()
-    #: The other side does not accept the key of this program.
-    REFUSED = enum.auto()
-    #: The other side has another key than expected, or only one side has keys.
-    MISMATCH = enum.auto()
-
-
-_OUTCOMES = {
-    int(zmq.EVENT_HANDSHAKE_SUCCEEDED): Handshake.ACCEPTED,
-    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): Handshake.REFUSED,
-    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): Handshake.MISMATCH,
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): Handshake.MISMATCH,
-}
-
-
-class HandshakeMonitor:
-    """Tells how the connections of a socket begin. libzmq itself would try again silently, or never."""
-
-    def __init__(self, socket: zmq.Socket[Any]) -> None:
-        """Create the monitor before the socket connects."""
-        self._socket = socket
-        self._monitor: zmq.Socket[Any] | None = socket.get_monitor_socket(sum(_OUTCOMES))
-        self._outcome = Handshake.PENDING
-
-    def outcome(self) -> Handshake:
-        """Return how the latest handshake has ended."""
-        while self._monitor is not None and self._monitor.poll(0):
-            self._outcome = _OUTCOMES[recv_monitor_message(self._monitor)["event"]]
-        return self._outcome
-
-    def close(self) -> None:
-        """Stop watching. Call this before the socket is closed. May be called twice."""
-        if self._monitor is not None:
-            self._socket.disable_monitor()
-            self._monitor.close(0)
-            self._monitor = None
-
-
-def explain(handshake: Handshake, url: str, keys: Keys | None) -> str:
-    """Return what a failed handshake means, and what to do about it."""
-    place, key = split_key(url)
-    if keys is None:
-        return f"{place} accepts only encrypted connections: set keys to the path of a key file"
-    if handshake is Handshake.REFUSED:
-        return (
-            f"{place} does not accept the key of this program: add its public key, {keys.public}, to {AUTHORIZED_NAME} "
-            "on the peers, or, if it is a peer itself, make it a member with zmqraft config"
-        )
-    return f"{place} has no keys, or another one than {key}"

@@ -86,9 +86,20 @@ def parse_host_port(text: str, rest: str, port_default: int) -> tuple[str, int]:
     return _canonical_host(text, host), int(port) if separator else port_default
 
 
+def host_and_port(url: str) -> tuple[str, int]:
+    """Return the host of a canonical url, without brackets, and its port."""
+    host, _, port = split_key(url)[0].removeprefix(_SCHEME).rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def tcp_url(host: str, port: int) -> str:
+    """Return the url of a host name or a numeric address."""
+    return f"{_SCHEME}[{host}]:{port}" if ":" in host else f"{_SCHEME}{host}:{port}"
+
+
 def is_loopback(url: str) -> bool:
     """Return whether only this machine can connect to a canonical url."""
-    host = url.removeprefix(_SCHEME).rpartition(":")[0].strip("[]")
+    host, _ = host_and_port(url)
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

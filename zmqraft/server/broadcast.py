@@ -20,8 +20,10 @@ from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL_MS, REQUEST_BROADCAST
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.connections import accepting, cannot_bind, cut, cut_stalled, key_of, source_of, trust
 from zmqraft.protocol.keys import Keys
+from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
 from zmqraft.server.access import Access, Doorkeeper
+from zmqraft.server.binding import bind
 from zmqraft.server.settings import Settings
 from zmqraft.server.unread_replies import UnreadReplies
 from zmqraft.storage import StatePersistence
@@ -72,6 +74,7 @@ class BroadcastStateMachine(StateMachineBase):
         """
         self.url = url
         self._bind = bind or url
+        self._other_urls: list[str] = []
         self._heartbeat_interval = heartbeat_interval_ms / 1000
         #: The number of refused subscriptions and closed connections, by reason. The peer replaces this by its own.
         self.dropped: Counter[str] = Counter()
@@ -105,7 +108,7 @@ class BroadcastStateMachine(StateMachineBase):
         """Create one for a peer whose settings have a broadcast url."""
         broadcast = settings.broadcast
         assert broadcast.url is not None
-        return cls(
+        machine = cls(
             broadcast.url,
             bind=broadcast.bind_url,
             heartbeat_interval_ms=broadcast.broadcast_heartbeat_interval,
@@ -113,6 +116,9 @@ class BroadcastStateMachine(StateMachineBase):
             # Subscribers without keys need a socket without encryption.
             keys=settings.keys if settings.plain_url is None else None,
         )
+        if broadcast.bind is None:
+            machine._other_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
+        return machine
 
     @property
     def last_applied(self) -> int:
@@ -140,12 +146,12 @@ class BroadcastStateMachine(StateMachineBase):
         socket.setsockopt(zmq.XPUB_MANUAL, 1)
         self._resources.callback(socket.close, _LINGER_MS)
         socket.setsockopt(zmq.MAXMSGSIZE, len(peer.secret) + _SUBSCRIBER_MESSAGE_SIZE_MAX)
-        if "[" in self._bind:
-            socket.setsockopt(zmq.IPV6, 1)
+        # No ZMQ_TCP_MAXRT: it would disconnect a subscriber that has merely paused reading.
+        set_options(socket, KEEPALIVE)
         if self._access is not None:
             self._access.keys.protect_listener(socket)
         try:
-            socket.bind(self._bind)
+            bind(socket, self._bind, self._other_urls)
         except zmq.ZMQError as error:
             raise cannot_bind(self._bind, error) from error
         self._resources.enter_context(accepting(socket, self.dropped))

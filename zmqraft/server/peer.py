@@ -46,10 +46,12 @@ from zmqraft.protocol.connections import (
     source_of,
     trust,
 )
+from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
 from zmqraft.server.access import Access, Doorkeeper, exposed_files
 from zmqraft.server.applier import Applier, ViewHandler, restore_state
 from zmqraft.server.background_thread import BackgroundThread
+from zmqraft.server.binding import bind
 from zmqraft.server.broadcast import BroadcastStateMachine
 from zmqraft.server.catching_up import CatchUpProgress
 from zmqraft.server.commit_loop import ReplyQueue
@@ -95,7 +97,7 @@ _BUSY_ENTRIES_MIN = 32
 #: While turns follow each other closely, everything in `_PeerThread.tick` that can wait is done only this often, in
 #: seconds.
 _TICK_INTERVAL = 0.05
-#: How often the peer checks whether connections were refused because of their keys, in seconds.
+#: How often the peer checks which keys it accepts, in seconds.
 _KEYS_INTERVAL = 1.0
 #: How often the connections are counted at most, in seconds. With thousands of them, that takes some milliseconds.
 _COUNT_INTERVAL = 10.0
@@ -545,6 +547,9 @@ class _PeerThread:
         self._messages: list[list[bytes]] = []
         self._router: zmq.Socket[bytes]
         self._links: dict[str, ZmqRpcSocket] = {}
+        # The earliest deadline of a link, and whether the engine has yet to act on the loss of one.
+        self._links_at = math.inf
+        self._has_lost_link = False
         self._poller = zmq.Poller()
         # Without the links, for the time of `Engine.rests_until`.
         self._resting_poller = zmq.Poller()
@@ -659,7 +664,7 @@ class _PeerThread:
         # This limits single frames. The intake limits whole messages.
         router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
         router.sndhwm = _ROUTER_SNDHWM
-        router.setsockopt(zmq.TCP_KEEPALIVE, 1)
+        set_options(router, DEAD_CONNECTION_TIMEOUTS)
         plain_url = settings.bind_url if settings.keys is None else settings.plain_url
         if plain_url is not None:
             forwarded_to = None
@@ -679,17 +684,17 @@ class _PeerThread:
             )
 
     def _bind(self, url: str, stack: contextlib.ExitStack, forwarded_to: str | None = None) -> str:
-        """Bind a url, or ``forwarded_to`` if the address is not one of this machine. Return the one that was bound."""
-        if "[" in url:
-            self._router.setsockopt(zmq.IPV6, 1)
+        """Bind a url, or ``forwarded_to`` if the address is not one of this machine. Return the most exposed url."""
+        settings = self._settings
+        others = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
         try:
-            self._router.bind(url)
+            bound = bind(self._router, url, others, lambda: self.is_closing)
         except zmq.ZMQError as error:
             if error.errno == zmq.EADDRNOTAVAIL and forwarded_to is not None:
                 return self._bind(forwarded_to, stack)
             raise cannot_bind(url, error) from error
         stack.enter_context(accepting(self._router, self.engine.dropped, self._memory_has_grown))
-        return url
+        return min(bound, key=is_loopback)
 
     def _has_made_way(self) -> bool:
         """Return whether the peer may stop. A leader hands over first, so that nobody has to wait for an election."""
@@ -726,6 +731,8 @@ class _PeerThread:
         poller, rests_until = self._poller, engine.rests_until(began)
         if rests_until > began:
             poller, deadline = self._resting_poller, min(deadline, rests_until)
+        if self._links_at < deadline:
+            deadline = self._links_at
         wait_ms = min(math.ceil(max(deadline - began, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
         readable = dict(poller.poll(wait_ms))
         if self._wake_reader in readable:
@@ -744,7 +751,37 @@ class _PeerThread:
                     # An answer that has come during a rest must not seem newer than it is.
                     now = began if poller is self._resting_poller else time.monotonic()
                     has_work = engine.receive_reply(peer_id, frames, now) or has_work
+            if link.monitor_fd in readable:
+                self._links_at = -math.inf
+        if self._links_at < math.inf and (now := time.monotonic()) >= self._links_at:
+            has_work = self._maintain_links(now, began) or has_work
         return ((self._router in readable or self._must_look) and self._drain_router()) or has_work
+
+    def _maintain_links(self, now: float, polled_at: float) -> bool:
+        """Let the links connect and handle their events. Return whether one was lost."""
+        has_lost, self._has_lost_link = self._has_lost_link, False
+        for peer_id, link in self._links.items():
+            if (responses := link.maintain(now)) is not None:
+                for frames in responses:
+                    self.engine.receive_reply(peer_id, frames, polled_at)
+                self.engine.link_lost(peer_id, now)
+                has_lost = True
+            elif link.has_kept:
+                link.flush()
+                self._watch(link)
+        self._links_at = min((link.deadline for link in self._links.values()), default=math.inf)
+        return has_lost
+
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
+        self._poller.register(opened, zmq.POLLIN)
+        # Unlike the monitor socket itself, its descriptor adds no system call to a poll.
+        self._poller.register(monitor_fd, zmq.POLLIN)
+        self._resting_poller.register(monitor_fd, zmq.POLLIN)
+
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+        self._poller.unregister(closing)
+        self._poller.unregister(monitor_fd)
+        self._resting_poller.unregister(monitor_fd)
 
     def _drain_router(self) -> bool:
         """Pass in what has arrived on the ROUTER socket. Return whether a turn has something to do."""
@@ -797,14 +834,11 @@ class _PeerThread:
             link = self._links.get(action.peer_id)
             if link is None:
                 continue
-            if action.message is not None and not link.is_stuck:
-                if not link.send(*action.message, keep=action.keep):
-                    self._watch(link)
-            else:
-                # What is lost with the connection is sent again later.
-                self._poller.unregister(link.socket)
-                link.reset()
-                self._poller.register(link.socket, zmq.POLLIN)
+            if action.message is None:
+                link.reset(time.monotonic())
+                self._links_at = -math.inf
+            elif not link.send(*action.message, keep=action.keep) and link.has_kept:
+                self._watch(link)
 
     def _watch(self, link: ZmqRpcSocket) -> None:
         """Poll a link for writing as long as it holds back a message."""
@@ -859,6 +893,7 @@ class _PeerThread:
             "exposed": exposed_files(self._settings),
             "authorizedKeys": None if self._access is None else self._access.digest(),
             "connections": self._connections,
+            "links": {peer_id: link.status(now) for peer_id, link in self._links.items()},
             "applySeconds": self._applier.seconds.to_value(),
             **self._guarded.status(),
         }
@@ -964,20 +999,22 @@ class _PeerThread:
         urls, reads_log = self._settings.link_urls(self.engine.link_urls), self.engine.raft.role is Role.LEARNER
         for peer_id, link in list(self._links.items()):
             if (urls.get(peer_id), reads_log) != (link.url, link.reads_log):
-                self._poller.unregister(link.socket)
                 link.close()
                 del self._links[peer_id]
+                if peer_id in urls:
+                    self.engine.link_lost(peer_id, time.monotonic())
+                    self._has_lost_link = True
         for peer_id, url in urls.items():
             if peer_id not in self._links:
-                link = ZmqRpcSocket(
+                self._links[peer_id] = ZmqRpcSocket(
                     self._context,
                     url,
-                    reconnect_interval_ms=self._settings.rpc_timeout,
+                    routing_id=functools.partial(self.engine.routing_id, peer_id),
                     keys=self._settings.keys,
                     reads_log=reads_log,
+                    watcher=self,
                 )
-                self._links[peer_id] = link
-                self._poller.register(link.socket, zmq.POLLIN)
+                self._links_at = -math.inf
 
     def tick(self, now: float) -> float:
         log, last_index = self.engine.log, self.engine.log.last_index
@@ -1005,7 +1042,6 @@ class _PeerThread:
             self._follow_members()
             if self._doorkeeper.refused:
                 self.engine.dropped["refused connection"] = self._doorkeeper.refused
-            self.send([LinkAction(peer_id, None) for peer_id, link in self._links.items() if link.is_refused()])
         self.transfers.tick(now)
         deadlines = [self._state_machine.tick(now), self._publisher.tick(now) if self._publisher is not None else None]
         deadline = min(

@@ -1,7 +1,7 @@
-"""The DEALER socket to one other peer (docs/protocol.md, "Between peers").
+"""The link to one other peer (docs/protocol.md, "Between peers").
 
-Sending never blocks. A message that cannot be sent now is dropped, or kept for later; at most two are kept.
-`RemotePeer` tracks which requests are outstanding, and repeats them.
+Sending never blocks. A message that cannot be sent now is dropped, or kept for later. The engine tracks which requests
+are in flight, and retries them.
 """
 
 from __future__ import annotations
@@ -10,14 +10,15 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import zmq
 
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.connections import with_descriptor
-from zmqraft.protocol.keys import Handshake, HandshakeMonitor, Keys, connect, explain
-from zmqraft.protocol.url import split_key
+from zmqraft.protocol.keys import Keys
+from zmqraft.protocol.outgoing import Connection, Failure, State, Watcher
 from zmqraft.protocol.zmq_io import receive_messages, send_message
 from zmqraft.server.remote_peer import Message
 
@@ -27,158 +28,159 @@ logger = logging.getLogger(__name__)
 #: request ids of a snapshot.
 _REPLY_SIZE_MAX = 65536
 _READING_SIZE_MAX = 1 << 30
-_CONNECT_TIMEOUT_MS = 1000
-#: At most this many messages are kept, as many as may be outstanding to a peer. The oldest are dropped first.
-_KEPT_MAX = 2
+#: At most this many messages are kept. The oldest are dropped first.
+_KEPT_MAX = 8
 #: At most this many messages wait in the socket and are read at a time. A peer that sends more than replies must wait.
 _RECEIVE_MAX = 16
-#: If nothing could be sent for this many seconds, connect again. libzmq does not do that after the other side has
-#: violated ZeroMQ's protocol, or has sent a frame that is too large. The time is long because a peer of zmq-raft that
-#: was only slow must not get the same messages on a second connection.
-_STUCK_AFTER = 10.0
-#: A peer that takes messages but has not answered for this many seconds is reported.
-_SILENT_AFTER = 5.0
-#: A refusal is reported when it has happened so many times in a row. A peer that just ends can look like one.
-_REFUSALS_REPORTED = 3
+#: A peer that has been unreachable or unresponsive for this many seconds is logged.
+_REPORT_AFTER_S = 5.0
+#: Keeps a link from spinning if each of its connections is reset at once.
+_RESET_INTERVAL_MIN_S = 0.05
+#: An attempt that is reset after this long has failed.
+_STALLED_S = 1.0
 
 
-class ZmqRpcSocket:
-    """A DEALER socket that holds at most one unsent message, with a few more kept here. For use in one thread."""
+class ZmqRpcSocket(Connection):
+    """A DEALER connection that holds at most one unsent message, with a few more kept here. Not thread-safe.
+
+    Args:
+        context: Creates the sockets.
+        url: The canonical url of the other peer.
+        routing_id: Returns the ZMQ_ROUTING_ID for each new socket.
+        keys: Encrypts the connection, if given.
+        reads_log: Whether this peer reads the log over the link, which takes large responses.
+        watcher: Is told about each socket.
+    """
 
     def __init__(
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         url: str,
         *,
-        reconnect_interval_ms: int,
+        routing_id: Callable[[], bytes],
         keys: Keys | None = None,
         reads_log: bool = False,
+        watcher: Watcher | None = None,
     ) -> None:
-        """``reads_log`` says whether this peer reads the log over the link, because it is not a member yet."""
-        self._context = context
-        self.url = url
+        size_max = _READING_SIZE_MAX if reads_log else _REPLY_SIZE_MAX
+        options: dict[int, int] = {zmq.SNDHWM: 1, zmq.RCVHWM: _RECEIVE_MAX, zmq.MAXMSGSIZE: size_max}
+        super().__init__(zmq.DEALER, context, url, keys=keys, options=options, watcher=watcher)
         self.reads_log = reads_log
-        self._keys = keys
-        # Watches how the connection begins if there are keys, and how often it was refused in a row.
-        self._monitor: HandshakeMonitor | None = None
-        self._refusals = 0
-        self._reconnect_interval_ms = reconnect_interval_ms
+        self._routing_id = routing_id
         self._kept: deque[Message] = deque(maxlen=_KEPT_MAX)
-        # Since when nothing could be sent; None if the last message was sent.
-        self._blocked_since: float | None = None
-        # How many messages that every peer answers were sent on this connection, when the last one was, and since when
-        # the peer has taken them without an answer.
-        self._sent = 0
-        self._sent_at = -math.inf
+        # The socket while it is connected.
+        self._live: zmq.Socket[bytes] | None = None
+        self._down_since = math.inf
+        # When the first and the last request since the last response were sent.
         self._silent_since = math.inf
-        self._is_silence_reported = False
-        self.socket = self._connect()
+        self._sent_at = -math.inf
+        self._reported: set[Failure] = set()
 
-    def _connect(self) -> zmq.Socket[bytes]:
-        socket = with_descriptor(lambda: self._context.socket(zmq.DEALER))
-        socket.linger = 0
-        socket.sndhwm = 1
-        socket.rcvhwm = _RECEIVE_MAX
-        socket.setsockopt(zmq.RECONNECT_IVL, self._reconnect_interval_ms)
-        socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS)
-        socket.setsockopt(zmq.MAXMSGSIZE, _READING_SIZE_MAX if self.reads_log else _REPLY_SIZE_MAX)
-        socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
-        if "[" in self.url:
-            socket.setsockopt(zmq.IPV6, 1)
-        if self._keys is not None:
-            self._monitor = HandshakeMonitor(socket)
-        connect(socket, self.url, self._keys)
-        return socket
+    def _open_socket(self, address: str) -> None:
+        self._options[zmq.ROUTING_ID] = self._routing_id()
+        open_socket = super()._open_socket
+        with_descriptor(lambda: open_socket(address))
+
+    def maintain(self, now: float) -> list[list[bytes]] | None:
+        """Call this instead of `advance`.
+
+        Returns:
+            If an established connection has ended, its last responses; all unsent messages are dropped. Otherwise None.
+        """
+        self.advance(now)
+        if self.state is State.CONNECTED:
+            self._live, self._down_since = self.socket, math.inf
+            return None
+        self._down_since = min(self._down_since, now)
+        if self.failure is not None:
+            self._silent_since = math.inf
+            if self.failure.is_about_keys or now > self._down_since + _REPORT_AFTER_S:
+                self._report(self.failure)
+        if self.state is not State.WAITING or self.socket is None:
+            return None
+        responses = self.receive()
+        self._kept.clear()
+        self._close_socket()
+        return responses
+
+    def _close_socket(self) -> None:
+        self._live = None
+        super()._close_socket()
 
     def send(self, frames: Sequence[bytes], entries: EntryBatch | None = None, *, keep: bool = False) -> bool:
-        """Send a message, with a frame for each entry. Returns False if the previous message has not left yet.
+        """Send a message, with a frame for each entry. Returns False if there is no connection or no room.
 
-        With ``keep``, `flush` then sends it as soon as there is room, unless too many later messages are kept by then.
+        With ``keep``, `flush` then sends it as soon as possible, unless too many later messages are kept by then. The
+        first message for a connection that is not established yet is always kept.
         """
-        if not self._kept and send_message(self.socket, frames, entries):
-            self._blocked_since = None
-            if len(frames[1]) == 1:  # peers of zmq-raft do not answer our own messages, which have longer types
-                self._watch_silence()
+        if not self._kept and self._send(frames, entries):
             return True
-        if self._blocked_since is None:
-            self._blocked_since = time.monotonic()
-        if keep:
+        if keep or (self._live is None and not self._kept):
             self._kept.append((list(frames), entries))
         return False
 
-    def _watch_silence(self) -> None:
-        """Log once what may be wrong with a peer that is there but does not answer.
-
-        The socket takes a second message only after the first one has left, so a second one proves that the peer is
-        there.
-        """
-        self._sent += 1
-        if self._sent < 2 or self._is_silence_reported:
-            return
-        now = time.monotonic()
-        if now - self._sent_at > _SILENT_AFTER:
-            # The last message may have needed no answer. Or this process was stopped, and has not read it yet.
-            self._silent_since = now
-        self._sent_at = now
-        self._silent_since = min(self._silent_since, now)
-        if now - self._silent_since > _SILENT_AFTER:
-            self._is_silence_reported = True
-            logger.warning(
-                "the peer at %s accepts connections but has not answered for %g s: check its secret, and "
-                "whether it hangs",
-                split_key(self.url)[0],
-                _SILENT_AFTER,
-            )
-
-    def is_refused(self) -> bool:
-        """Return whether the peer has refused the connection because of a key. Then call `reset` to try again.
-
-        Call this every second. It also reports the refusal once.
-        """
-        outcome = Handshake.PENDING if self._monitor is None else self._monitor.outcome()
-        if outcome is Handshake.ACCEPTED:
-            self._refusals = 0
-        if outcome in (Handshake.PENDING, Handshake.ACCEPTED) or self._keys is None:
+    def _send(self, frames: Sequence[bytes], entries: EntryBatch | None) -> bool:
+        if self._live is None or not send_message(self._live, frames, entries):
             return False
-        self._refusals += 1
-        if self._refusals == _REFUSALS_REPORTED:
-            logger.warning("%s", explain(outcome, self.url, self._keys))
+        if len(frames[1]) == 1:  # zmq-raft peers do not respond to our own messages, which have longer types
+            now = time.monotonic()
+            # After a long gap, the last request may have needed no response, or this process was stopped.
+            if now < self._silent_since or now > self._sent_at + _REPORT_AFTER_S:
+                self._silent_since = now
+            elif now > self._silent_since + _REPORT_AFTER_S:
+                self._report(Failure.NO_RESPONSE)
+            self._sent_at = now
         return True
 
-    @property
-    def is_stuck(self) -> bool:
-        """Whether nothing could be sent for so long that only `reset` may help."""
-        return self._blocked_since is not None and time.monotonic() - self._blocked_since > _STUCK_AFTER
+    def _report(self, failure: Failure) -> None:
+        if failure not in self._reported:
+            self._reported.add(failure)
+            logger.warning("the peer at %s", self.explain(failure))
+
+    def status(self, now: float) -> dict[str, Any]:
+        """Return what was observed on this link; see docs/monitoring.md, "Status"."""
+        failure, since = self.failure, self._down_since
+        if failure is None and self._silent_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
+            failure, since = Failure.NO_RESPONSE, self._silent_since
+        return {
+            "state": self.state.value,
+            "address": self.address,
+            "failure": None if failure is None else failure.name.lower(),
+            "problem": None if failure is None else self.explain(failure),
+            "problemSeconds": None if failure is None else max(now - since, 0.0),
+        }
 
     @property
     def has_kept(self) -> bool:
-        """Whether a message is kept. Then call `flush` when the socket is writable."""
-        return bool(self._kept)
+        """Whether a message waits for room in a connected socket. Then call `flush` when that is writable."""
+        return bool(self._kept) and self._live is not None
 
     def flush(self) -> bool:
         """Send the messages that were kept, as far as there is room. Returns whether none is left."""
-        while self._kept and send_message(self.socket, *self._kept[0]):
+        while self._kept and self._send(*self._kept[0]):
             self._kept.popleft()
-            self._blocked_since = None
         return not self._kept
 
     def receive(self) -> list[list[bytes]]:
         """Return the messages that have arrived."""
-        messages = receive_messages(self.socket, _RECEIVE_MAX)
+        messages = [] if self.socket is None else receive_messages(self.socket, _RECEIVE_MAX)
         if messages:
-            self._silent_since, self._is_silence_reported = math.inf, False
+            self._silent_since = math.inf
+            self._reported.clear()
         return messages
 
-    def reset(self) -> None:
-        """Drop the messages that were not sent yet: disconnect, and connect again with another identity."""
+    def reset(self, now: float) -> None:
+        """Drop the unsent messages, and send later ones over a new socket. Call `maintain` next."""
         self._kept.clear()
-        self._blocked_since = None
-        self._sent = 0
-        self.close()
-        self.socket = self._connect()
-
-    def close(self) -> None:
-        """Close the socket. May be called twice."""
-        if self._monitor is not None:
-            self._monitor.close()
-        self.socket.close()
+        if self.socket is None or self.address is None:
+            return
+        if self.state is State.CONNECTED:
+            # The wrong process may be listening at this address.
+            self.endpoint.demote(self.address)
+            self._close_socket()
+            self.state, self.deadline = State.WAITING, self._began + _RESET_INTERVAL_MIN_S
+        elif now > self._began + _STALLED_S:
+            # Time out now, or periodic resets would keep the link from ever trying the next address.
+            self._time_out(now)
+        else:
+            self._attempt(self.address, now)

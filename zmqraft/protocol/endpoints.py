@@ -1,0 +1,165 @@
+"""Resolves host names in background threads, so that libzmq only ever sees numeric addresses.
+
+libzmq resolves names in its I/O thread, where one slow lookup stalls every connection of the context. Results are
+shared by the whole process, because a lookup may outlast the connection attempt that started it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+from zmqraft.protocol.url import host_and_port
+
+#: The pause between two lookups of a name, in seconds. It doubles with each failure.
+_LOOKUP_PAUSE_MIN_S = 0.25
+_LOOKUP_PAUSE_MAX_S = 2.0
+#: How long a connection waits for a lookup before it uses the last known addresses.
+_LOOKUP_WAIT_S = 0.05
+_THREADS_MAX = 64
+_ENDPOINTS_MAX = 1024
+#: The timeout of a request for the security mechanism, the pause between two, and how long the result is valid.
+_PROBE_TIMEOUT_S = 2.0
+_PROBE_PAUSE_S = 1.0
+_PROBE_TTL_S = 5.0
+#: The start of a ZMTP greeting (https://rfc.zeromq.org/spec/23/), and where the response names the mechanism.
+_GREETING = b"\xff" + bytes(8) + b"\x7f\3\0"
+_MECHANISM = slice(12, 32)
+PLAIN, ENCRYPTED = "NULL", "CURVE"
+
+_threads = threading.Semaphore(_THREADS_MAX)
+
+
+class Endpoint:
+    """What the process knows about one host and port. Thread-safe, and no method blocks."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self.host = host
+        self.port = port
+        #: The last known addresses, in the order in which to try them.
+        self.addresses: tuple[str, ...] = ()
+        with contextlib.suppress(ValueError):
+            self.addresses = (str(ipaddress.ip_address(host)),)
+        self.is_numeric = bool(self.addresses)
+        #: Why the last lookup failed, if it did.
+        self.error: str | None = None
+        self._lock = threading.Lock()
+        self._lookup_began: float | None = None
+        self._lookup_at = math.inf if self.is_numeric else -math.inf
+        self._pause_s = _LOOKUP_PAUSE_MIN_S
+        self._mechanism = ""
+        self._probed_at = -math.inf
+
+    def refresh(self) -> None:
+        """Start a lookup, unless one is in flight or has just ended."""
+        with self._lock:
+            now = time.monotonic()
+            if self._lookup_began is None and now >= self._lookup_at and _in_background(self._look_up):
+                self._lookup_began = now
+
+    @property
+    def is_resolving(self) -> bool:
+        """Whether a lookup is in flight that is worth waiting for."""
+        began = self._lookup_began
+        return began is not None and (not self.addresses or time.monotonic() < began + _LOOKUP_WAIT_S)
+
+    def _look_up(self) -> None:
+        found: list[str] | None
+        try:
+            results = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
+            # IPv4 first: zmq-raft peers, and those bound to 0.0.0.0, listen only there.
+            found, error = sorted((str(each[4][0]) for each in results), key=lambda address: ":" in address), None
+        except OSError as failure:
+            # The old address of a deleted name may belong to another machine by now.
+            found, error = [] if failure.errno == socket.EAI_NONAME else None, failure.strerror or str(failure)
+        with self._lock:
+            if found is not None:
+                self.addresses = tuple(dict.fromkeys([*(each for each in self.addresses if each in found), *found]))
+            self._pause_s = min(2 * self._pause_s, _LOOKUP_PAUSE_MAX_S) if error and self.error else _LOOKUP_PAUSE_MIN_S
+            self.error, self._lookup_at, self._lookup_began = error, time.monotonic() + self._pause_s, None
+
+    def demote(self, address: str) -> None:
+        """Try an address last from now on."""
+        with self._lock:
+            self.addresses = tuple(sorted(self.addresses, key=lambda each: each == address))
+
+    def mechanism(self, address: str) -> str:
+        """Return the security mechanism that the server has recently announced, or "", and request it again.
+
+        libzmq reports most handshakes that fail because of keys just like a server that hangs up.
+        """
+
+        def probe() -> None:
+            try:
+                with socket.create_connection((address, self.port), _PROBE_TIMEOUT_S) as connection:
+                    self._mechanism = read_mechanism(connection) or ""
+            except OSError:
+                self._mechanism = ""
+
+        now = time.monotonic()
+        if now > self._probed_at + _PROBE_TTL_S:
+            self._mechanism = ""
+        known = self._mechanism
+        if now > self._probed_at + _PROBE_PAUSE_S:
+            self._probed_at = now
+            _in_background(probe)
+        return known
+
+
+_endpoint = functools.lru_cache(_ENDPOINTS_MAX)(Endpoint)
+
+
+def endpoint_of(url: str) -> Endpoint:
+    """Return the shared `Endpoint` of a canonical url."""
+    return _endpoint(*host_and_port(url))
+
+
+def read_mechanism(connection: socket.socket) -> str | None:
+    """Return the security mechanism of a ZeroMQ server, such as `ENCRYPTED`, or None if it hangs up without a byte.
+
+    Raises:
+        OSError: The connection failed or timed out.
+    """
+    greeting = b""
+    with contextlib.suppress(ConnectionError):
+        connection.sendall(_GREETING)
+        while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
+            greeting += part
+    return greeting[_MECHANISM].rstrip(b"\0").decode("latin-1") if greeting else None
+
+
+def _in_background(work: Callable[[], None]) -> bool:
+    """Run ``work`` in a daemon thread. Return False if there are too many."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            _threads.release()
+
+    if not _threads.acquire(blocking=False):
+        return False
+    try:
+        threading.Thread(target=run, name="zmqraft resolver", daemon=True).start()
+    except RuntimeError:  # The system has no thread left, or the interpreter is shutting down.
+        _threads.release()
+        return False
+    return True
+
+
+def _reset_after_fork() -> None:
+    """Forget the lookups in flight, whose threads do not exist in the child."""
+    global _threads
+    _threads = threading.Semaphore(_THREADS_MAX)
+    _endpoint.cache_clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,0 +1,379 @@
+"""An outgoing connection of a peer, a client or a subscriber. See docs/design.md, "Connections".
+
+libzmq neither resolves names nor reconnects here. Each attempt gets a new socket with one numeric address, and nothing
+is sent before its handshake has succeeded. So the owner knows which messages went over which TCP connection.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import math
+import socket
+import struct
+import sys
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, endpoint_of
+from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
+from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
+from zmqraft.protocol.zmq_io import receive_messages
+
+#: The kernel ends an idle connection 3 s after the last packet. ZMTP heartbeats would wait behind a large message.
+KEEPALIVE: Mapping[int, int] = {
+    zmq.TCP_KEEPALIVE: 1,
+    zmq.TCP_KEEPALIVE_IDLE: 1,
+    zmq.TCP_KEEPALIVE_INTVL: 1,
+    zmq.TCP_KEEPALIVE_CNT: 2,
+}
+#: It also ends one whose data is not acknowledged in time, or, on Linux, whose receive window stays closed that long.
+DEAD_CONNECTION_TIMEOUTS: Mapping[int, int] = {**KEEPALIVE, zmq.TCP_MAXRT: 2500}
+
+#: In practice, this means never. Do not use -1 or ZMQ_IMMEDIATE instead: with either, libzmq 4.3.5 removes the queue of
+#: a closed connection while it is read, and aborts the process if this happens within a message (fq.cpp, "!_more").
+_RECONNECT_NEVER_MS = 10**9
+#: The timeout of a lookup or a TCP connect, and that of a connect while there are more addresses to try.
+_CONNECT_TIMEOUT_S = 2.0
+_NEXT_ADDRESS_TIMEOUT_S = 1.0
+_HANDSHAKE_TIMEOUT_S = 5.0
+#: An attempt that the owner gives up after this long counts against its address.
+_ABANDONED_S = 0.25
+#: The pause after a failure doubles up to a limit, which is low so that a restarted peer is found at once.
+_PAUSE_MIN_S = 0.02
+_PAUSE_MAX_S = 0.08
+_HANG_UP_PAUSE_MAX_S = 0.25
+_KEYS_PAUSE_MAX_S = 1.0
+#: A connection that has lasted this long resets the backoff.
+_STABLE_S = 1.0
+#: From Linux's struct tcp_info: retransmits, last_data_sent, last_data_recv (ms ago), and notsent_bytes.
+_TCP_INFO = struct.Struct("=2xB41xI4xI88xI")
+_TCP_INFO_RESOLUTION_S = 0.02
+
+_monitor_numbers = itertools.count()
+
+
+class State(enum.Enum):
+    """What a connection is doing."""
+
+    WAITING = "waiting"
+    RESOLVING = "resolving"
+    CONNECTING = "connecting"
+    HANDSHAKE = "handshake"
+    CONNECTED = "connected"
+    CLOSED = "closed"
+
+
+class Failure(enum.Enum):
+    """What was observed when a connection failed, from the least to the most informative."""
+
+    NO_SOCKET = "cannot be reached, because this process cannot open a socket ({detail})"
+    UNRESOLVED = "has a host name that does not resolve ({detail})"
+    # libzmq does not say which error it got.
+    REFUSED = "refuses connections, or there is no route to it"
+    TIMED_OUT = "does not respond to connection attempts (timed out)"
+    NO_HANDSHAKE = "accepts connections but does not complete the ZeroMQ handshake"
+    HUNG_UP = "closed the connection during the handshake"
+    LOST = "was connected, but the connection was closed or timed out"
+    NO_RESPONSE = "accepts connections but does not respond to requests"
+    KEYS_NEEDED = "accepts only encrypted connections: set keys to the path of a key file"
+    NO_KEYS = "has no keys, but its url has one: set keys on that peer"
+    OTHER_KEY = "uses keys, but keeps closing handshakes for the key {key}: check that this is its public key"
+    KEY_REFUSED = (
+        "does not accept the key of this program: add its public key, {own_key}, to {authorized} on the peers, or, if "
+        "it is a peer itself, make it a member with zmqraft config"
+    )
+
+    @property
+    def is_about_keys(self) -> bool:
+        """Whether there is evidence that the keys are wrong."""
+        return self in (Failure.KEYS_NEEDED, Failure.NO_KEYS, Failure.OTHER_KEY, Failure.KEY_REFUSED)
+
+
+class Problem(str):
+    """The description of a `Failure`, as in ``RequestTimeoutError.problem``."""
+
+    failure: Failure
+
+
+class Watcher(Protocol):
+    """Polls the sockets of connections."""
+
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """Start polling a socket for messages, and ``monitor_fd`` for a reason to call `Connection.advance`."""
+
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """Stop polling both, because they are about to be closed."""
+
+
+class Connection:
+    """Connects to one url, and reconnects after failures. Nothing blocks. Not thread-safe.
+
+    Call `advance` when `monitor_fd` is readable and at `deadline`. Times are in seconds of any monotonic clock.
+
+    Args:
+        socket_type: ``zmq.DEALER`` or ``zmq.SUB``.
+        context: Creates the sockets.
+        url: A canonical url.
+        keys: Encrypts the connection, if given.
+        options: ZeroMQ options for each socket, which override the defaults.
+        watcher: Is told about each socket.
+
+    Raises:
+        ConfigurationError: The url is invalid, or has no key although there are keys.
+    """
+
+    def __init__(
+        self,
+        socket_type: int,
+        context: zmq.Context[Any],
+        url: str,
+        *,
+        keys: Keys | None = None,
+        options: Mapping[int, int | bytes] | None = None,
+        watcher: Watcher | None = None,
+    ) -> None:
+        if keys is not None:
+            check_has_key(url)
+        self.url = url
+        self.endpoint = endpoint_of(parse_url(url))
+        self.state = State.WAITING
+        self.deadline = -math.inf
+        #: The socket of the latest attempt. After a connection has ended, it stays open until it is drained.
+        self.socket: zmq.Socket[bytes] | None = None
+        self.monitor_fd = -1
+        #: The numeric address of the latest attempt.
+        self.address: str | None = None
+        #: Why there is no connection, once all addresses were tried, and how often that has happened in a row.
+        self.failure: Failure | None = None
+        self.failures = 0
+        #: How many handshakes have succeeded, and how long the last attempt took: three to five round trips.
+        self.established = 0
+        self.setup_s = 0.0
+        self._socket_type = socket_type
+        self._context = context
+        self._keys = None if split_key(url)[1] == NO_KEY else keys
+        self._options = {**(options or {})}
+        self._watcher = watcher
+        self._monitor: zmq.Socket[bytes] | None = None
+        self._tcp_fd = -1
+        # When the lookup or the attempt began.
+        self._began = -math.inf
+        self._untried: list[str] = []
+        self._observed: list[Failure] = []
+        self._detail = ""
+
+    def advance(self, now: float) -> None:
+        """Handle the events of the socket, and do what is due."""
+        self._read_events(now)
+        while now >= self.deadline:
+            if self.state is State.WAITING:
+                self._start(now)
+            elif self.state is State.RESOLVING:
+                self._await_lookup(now)
+            else:
+                self._time_out(now)
+            # A new `monitor_fd` signals nothing until its socket was found empty.
+            self._read_events(now)
+
+    def explain(self, failure: Failure) -> Problem:
+        """Return a sentence about a failure of this connection."""
+        place, key = split_key(self.url)
+        if self.address not in (None, self.endpoint.host) and failure is not Failure.UNRESOLVED:
+            place += f" ({self.address})"
+        detail = self.endpoint.error or "no response from the resolver"
+        text = failure.value.format(
+            detail=detail if failure is Failure.UNRESOLVED else self._detail,
+            key=key,
+            own_key=self._keys and self._keys.public,
+            authorized=AUTHORIZED_NAME,
+        )
+        problem = Problem(f"{place} {text}")
+        problem.failure = failure
+        return problem
+
+    def diagnose(self) -> Failure:
+        """Return what is known about why a response has not arrived."""
+        return self.failure or {
+            State.RESOLVING: Failure.UNRESOLVED,
+            State.HANDSHAKE: Failure.NO_HANDSHAKE,
+            State.CONNECTED: Failure.NO_RESPONSE,
+        }.get(self.state, Failure.TIMED_OUT)
+
+    def progress_at(self, received_at: float, now: float) -> float:
+        """Return when bytes of the first handshake or an incomplete message last moved; -inf if unknown.
+
+        Args:
+            received_at: When the owner last read a complete message.
+            now: The current time.
+        """
+        is_open = self.state is State.CONNECTED or (self.state is State.HANDSHAKE and not self.failures)
+        if not is_open or (info := _tcp_info(self._tcp_fd)) is None:
+            return -math.inf
+        retransmits, sent_ms, arrived_ms, unsent_size = info
+        sent_at, arrived_at = now - sent_ms / 1000, now - arrived_ms / 1000
+        if self.failures:
+            received_at = max(received_at, self._began + self.setup_s)
+        is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
+        # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.
+        return max(arrived_at if is_receiving else -math.inf, sent_at if unsent_size and not retransmits else -math.inf)
+
+    def abandon(self, now: float) -> None:
+        """Close the connection. If an attempt has stalled, the next connection to this url tries another address."""
+        if self.address and self.state in (State.CONNECTING, State.HANDSHAKE) and now > self._began + _ABANDONED_S:
+            self.endpoint.demote(self.address)
+        self.close()
+
+    def close(self) -> None:
+        """Close the socket and drop its unsent messages. May be called twice."""
+        self.state, self.deadline = State.CLOSED, math.inf
+        self._close_socket()
+
+    def _has_input(self) -> bool:
+        return self.socket is not None and bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
+
+    def _start(self, now: float) -> None:
+        if self._has_input():
+            self.deadline = now + _PAUSE_MAX_S
+            return
+        self._close_socket()
+        self._observed = []
+        if zmq.SOCKS_PROXY in self._options:  # The proxy resolves the name.
+            self._attempt(self.endpoint.host, now)
+        else:
+            self.endpoint.refresh()
+            self.state, self._began = State.RESOLVING, now
+
+    def _await_lookup(self, now: float) -> None:
+        if self.endpoint.is_resolving and now < self._began + _CONNECT_TIMEOUT_S:
+            # Polling saves each owner a way to be woken by other threads. Most lookups end before the first poll.
+            self.deadline = now + min(0.001 + (now - self._began) / 2, _PAUSE_MAX_S)
+        elif addresses := self.endpoint.addresses:
+            first, *self._untried = addresses
+            self._attempt(first, now)
+        else:
+            self._back_off(Failure.UNRESOLVED, now)
+
+    def _attempt(self, address: str, now: float) -> None:
+        self.state, self.address, self._began = State.CONNECTING, address, now
+        self.deadline = now + (_NEXT_ADDRESS_TIMEOUT_S if self._untried else _CONNECT_TIMEOUT_S)
+        try:
+            self._open_socket(address)
+        except zmq.ContextTerminated:
+            raise
+        except zmq.ZMQError as error:
+            if self._context.closed:
+                raise
+            self._detail = str(error)
+            self._attempt_failed(Failure.NO_SOCKET, now)
+
+    def _open_socket(self, address: str) -> None:
+        self._close_socket()
+        self.socket = opened = self._context.socket(self._socket_type)
+        set_options(opened, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
+        set_options(opened, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
+        self._monitor = monitor = opened.get_monitor_socket(addr=f"inproc://zmqraft.monitor.{next(_monitor_numbers)}")
+        self.monitor_fd = int(monitor.getsockopt(zmq.FD))
+        if self._watcher is not None:
+            self._watcher.watch(opened, self.monitor_fd)
+        connect(opened, with_key(tcp_url(address, self.endpoint.port), split_key(self.url)[1]), self._keys)
+
+    def _close_socket(self) -> None:
+        if self.socket is None:
+            return
+        if self._watcher is not None and self.monitor_fd >= 0:
+            self._watcher.unwatch(self.socket, self.monitor_fd)
+        # This comes first, because libzmq's I/O thread blocks on an event that nobody can receive.
+        with contextlib.suppress(zmq.ZMQError):
+            self.socket.disable_monitor()
+        if self._monitor is not None:
+            self._monitor.close(0)
+        self.socket.close(0)
+        self.socket, self._monitor, self.monitor_fd = None, None, -1
+
+    def _read_events(self, now: float) -> None:
+        while self._monitor is not None and (messages := receive_messages(self._monitor, 1)):
+            event = parse_monitor_message(messages[0])
+            if self.state is not State.WAITING:
+                self._handle_event(event["event"], event["value"], now)
+
+    def _handle_event(self, event: int, value: int, now: float) -> None:
+        if event == zmq.EVENT_CONNECTED:
+            self.state, self.deadline, self._tcp_fd = State.HANDSHAKE, now + _HANDSHAKE_TIMEOUT_S, value
+        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self.state, self.deadline, self.failure = State.CONNECTED, math.inf, None
+            self.established += 1
+            self.setup_s = now - self._began
+        elif event == zmq.EVENT_CONNECT_RETRIED:
+            self._attempt_failed(Failure.REFUSED, now)
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            self._attempt_failed(Failure.KEY_REFUSED if self._keys else Failure.HUNG_UP, now)
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+            self._attempt_failed(Failure.NO_KEYS if self._keys else Failure.KEYS_NEEDED, now)
+        elif event == zmq.EVENT_DISCONNECTED and self.state is State.CONNECTED:
+            if now > self._began + self.setup_s + _STABLE_S:
+                self.failures = 0
+            self._back_off(Failure.LOST, now)
+        elif event == zmq.EVENT_DISCONNECTED:
+            self._attempt_failed(self._why_hung_up(), now)
+
+    def _why_hung_up(self) -> Failure:
+        assert self.address is not None
+        mechanism = "" if zmq.SOCKS_PROXY in self._options else self.endpoint.mechanism(self.address)
+        if mechanism == ENCRYPTED:
+            return Failure.OTHER_KEY if self._keys else Failure.KEYS_NEEDED
+        return Failure.NO_KEYS if mechanism == PLAIN and self._keys else Failure.HUNG_UP
+
+    def _time_out(self, now: float) -> None:
+        self._attempt_failed(Failure.TIMED_OUT if self.state is State.CONNECTING else Failure.NO_HANDSHAKE, now)
+
+    def _attempt_failed(self, failure: Failure, now: float) -> None:
+        assert self.address is not None
+        self._close_socket()
+        self.endpoint.demote(self.address)
+        self._observed.append(failure)
+        if self._untried:
+            self._attempt(self._untried.pop(0), now)
+        else:
+            self._back_off(max(self._observed, key=[*Failure].index), now)
+
+    def _back_off(self, failure: Failure, now: float) -> None:
+        limit_s = _HANG_UP_PAUSE_MAX_S if failure in (Failure.HUNG_UP, Failure.LOST) else _PAUSE_MAX_S
+        if failure.is_about_keys:
+            limit_s = _KEYS_PAUSE_MAX_S
+        self.state, self.failure = State.WAITING, failure
+        self.deadline = now + min(_PAUSE_MIN_S * 2 ** min(self.failures, 10), limit_s)
+        self.failures += 1
+
+
+def set_options(target: zmq.Socket[bytes], options: Mapping[int, int | bytes]) -> None:
+    """Set ZeroMQ options on a socket.
+
+    Raises:
+        ConfigurationError: An option or its value is invalid.
+    """
+    for option, value in options.items():
+        try:
+            target.setsockopt(option, value)
+        except zmq.ContextTerminated:
+            raise
+        except (TypeError, zmq.ZMQError) as error:
+            raise ConfigurationError(f"ZeroMQ refuses the socket option {option!r}, {value!r}: {error}") from error
+
+
+def _tcp_info(descriptor: int) -> tuple[int, ...] | None:
+    """Return the `_TCP_INFO` of one of libzmq's descriptors, or None if the system does not provide it."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, struct.error):
+            # With SOCK_NONBLOCK, Python leaves the flags of the descriptor alone, which may have been reused by now.
+            borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
+            try:
+                return _TCP_INFO.unpack(borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+            finally:
+                borrowed.detach()
+    return None

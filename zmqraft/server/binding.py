@@ -1,0 +1,124 @@
+"""Binds the listening sockets of a peer to urls that may have host names. See docs/operations.md, "Host names"."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import socket
+import time
+from collections.abc import Callable, Sequence
+
+import zmq
+
+from zmqraft.errors import ClosedError, ConfigurationError
+from zmqraft.protocol.endpoints import Endpoint, endpoint_of
+from zmqraft.protocol.url import is_loopback, tcp_url
+
+logger = logging.getLogger(__name__)
+
+#: How long a starting peer waits for its own name. Kubernetes publishes that of a pod only after it has started, and
+#: caches its absence for 30 s.
+_OWN_NAME_TIMEOUT_S = 60.0
+#: How long it waits for the names of the other peers, if its own one resolves to loopback.
+_OTHER_NAMES_TIMEOUT_S = 5.0
+_POLL_S = 0.005
+#: This machine lacks the address or its family.
+_NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV)
+
+
+def bind(
+    listener: zmq.Socket[bytes], url: str, others: Sequence[str] = (), is_closing: Callable[[], bool] = lambda: False
+) -> list[str]:
+    """Bind all addresses of a url that this machine has.
+
+    Args:
+        listener: The socket to bind.
+        url: A canonical url without a key.
+        others: The urls of the peers that must be able to connect. Empty if the user has chosen what to bind.
+        is_closing: Ends the wait for the resolver when it returns True.
+
+    Returns:
+        The numeric urls that were bound.
+
+    Raises:
+        ConfigurationError: The host name does not resolve in time.
+        ClosedError: ``is_closing`` returned True.
+        zmq.ZMQError: An address is in use, or this machine has none of them.
+    """
+    bound, errors = [], []
+    for each in _numeric_urls(url, others, is_closing):
+        listener.setsockopt(zmq.IPV6, int("[" in each))
+        try:
+            listener.bind(each)
+            bound.append(each)
+        except zmq.ZMQError as error:
+            if error.errno not in _NOT_LOCAL:
+                raise
+            errors.append(error)
+    if not bound:
+        raise errors[0]
+    return bound
+
+
+def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
+    own = endpoint_of(url)
+    if own.is_numeric or own.host == "*" or _is_interface(own.host):
+        return [url]
+    _resolve([own], lambda: bool(_urls(own) or own.error), _OWN_NAME_TIMEOUT_S, is_closing)
+    if own.error and not own.addresses:
+        logger.warning("waiting up to %g s for %s to resolve, to bind it: %s", _OWN_NAME_TIMEOUT_S, url, own.error)
+        _resolve([own], lambda: bool(own.addresses), _OWN_NAME_TIMEOUT_S, is_closing)
+    urls = [tcp_url(address, own.port) for address in own.addresses]
+    if not urls:
+        raise ConfigurationError(
+            f"cannot bind {url}: the host name does not resolve ({own.error or 'no response from the resolver'}); "
+            "correct it, or set bind (router.bind in a file) to 0.0.0.0 and the port"
+        )
+    if is_loopback(url) or not all(map(is_loopback, urls)):
+        return urls
+
+    # Debian and Ubuntu map the machine's own name to 127.0.1.1, while other machines get its real address.
+    peers = [*map(endpoint_of, others)]
+
+    def remote() -> list[str]:
+        return [each for peer in peers for each in _urls(peer) if not is_loopback(each)]
+
+    _resolve(peers, lambda: bool(remote()) or all(map(_urls, peers)), _OTHER_NAMES_TIMEOUT_S, is_closing)
+    if found := remote():
+        logger.warning("%s resolves to loopback here, but other peers are remote: listening on all interfaces", url)
+        # The IPv6 wildcard accepts IPv4, too.
+        has_ipv6 = any("[" in each for each in found) and socket.has_dualstack_ipv6()
+        return [tcp_url("::" if has_ipv6 else "0.0.0.0", own.port)]
+    if not all(peer.addresses for peer in peers):
+        logger.warning(
+            "%s resolves to loopback (%s), so other machines cannot connect. If they must, set bind (router.bind in a "
+            "file) to 0.0.0.0 and the port",
+            url,
+            urls[0],
+        )
+    return urls
+
+
+def _urls(endpoint: Endpoint) -> list[str]:
+    return [] if endpoint.is_resolving else [tcp_url(address, endpoint.port) for address in endpoint.addresses]
+
+
+def _is_interface(name: str) -> bool:
+    try:
+        return bool(socket.if_nametoindex(name))
+    except OSError:
+        return False
+
+
+def _resolve(
+    endpoints: Sequence[Endpoint], is_done: Callable[[], bool], timeout_s: float, is_closing: Callable[[], bool]
+) -> None:
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        for endpoint in endpoints:
+            endpoint.refresh()
+        if is_done():
+            return
+        if is_closing():
+            raise ClosedError("the peer was closed while it was resolving host names")
+        time.sleep(_POLL_S)
