@@ -17,6 +17,7 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, remark
 from zmqraft.cli.peer_lists import MemberChange, Peers, member_change
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
 from zmqraft.server.checks import camel_case
@@ -28,7 +29,7 @@ _POLL_S = 0.05
 _BEHIND_MAX = 10_000
 #: The timeout of the first question to the members, in seconds. Peers that do not answer in time are asked again if
 #: their answer matters.
-_PATIENCE_S = 1.0
+_PATIENCE_S = IdleTimeout(1.0)
 _PEERS_HELP = "tcp://host:port or tcp://host:port/id, separated by commas. A key follows as ?key=KEY"
 
 

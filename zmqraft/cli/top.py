@@ -23,6 +23,7 @@ from rich.text import Text
 from zmqraft.asyncio import ZmqRaftPeerClient
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import Output, is_terminal
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.errors import RequestError
 from zmqraft.monitor.cluster import watch
 from zmqraft.protocol.url import split_key
@@ -35,7 +36,7 @@ with contextlib.suppress(ImportError):
 _COLUMNS = ("id", "url", "state", "term", "applied", "behind", "commits/s", "sync", "round trip", "free disk")
 _NUMBERS_FROM = 3
 #: How long the question who the members are may take, in seconds.
-_PATIENCE_S = 1.0
+_PATIENCE_S = IdleTimeout(1.0)
 #: Rates need two answers.
 _ROUNDS = 2
 #: Longer details, such as histograms, would fill the terminal.

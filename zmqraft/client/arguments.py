@@ -121,6 +121,26 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
     return peers
 
 
+class IdleTimeout(float):
+    """A ``deadline_s`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
+
+    The time for the first handshake and for transferring large messages does not count, up to ``limit_s`` in total.
+    """
+
+    limit_s: float
+
+    def __new__(cls, seconds: float, limit_s: float | None = None) -> IdleTimeout:
+        timeout = super().__new__(cls, seconds)
+        timeout.limit_s = math.inf if limit_s is None else limit_s
+        return timeout
+
+
+class IdleDeadline(float):
+    """The earliest time at which an `IdleTimeout` expires."""
+
+    timeout: IdleTimeout
+
+
 def deadline_after(seconds: float | None, now: float) -> float:
     """Return the time ``seconds`` after ``now``, or infinity for None.
 
@@ -129,6 +149,10 @@ def deadline_after(seconds: float | None, now: float) -> float:
     number: object = math.inf if seconds is None else seconds
     if not isinstance(number, (int, float)) or not number > 0:
         raise ConfigurationError(f"a deadline must be a positive number of seconds, not {seconds!r}")
+    if isinstance(number, IdleTimeout):
+        deadline = IdleDeadline(now + number)
+        deadline.timeout = number
+        return deadline
     return now + number
 
 

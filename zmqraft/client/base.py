@@ -176,7 +176,7 @@ class ClientBase:
         if deadline_s is not None:
             return deadline_after(deadline_s, self._driver.now())
         default_s = self._options.deadline_s
-        return math.inf if default_s is None else self._driver.now() + default_s
+        return math.inf if default_s is None else deadline_after(default_s, self._driver.now())
 
     def _ask(self, request: Request, deadline_s: float | None) -> Any:
         """Send a request, and return a future of its result."""

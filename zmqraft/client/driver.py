@@ -297,7 +297,11 @@ class Driver(ABC):
         session, dealer = self._session, self.dealer
         active = [*filter(None, (self.subscriber, *self.others))]
         for connection in active:
+            established = connection.established
             connection.advance(now)
+            if connection is self.subscriber and self._feed is not None and connection.established and not established:
+                # The subscription still has to reach the publisher.
+                self._feed.progressed(now + connection.setup_s)
         if dealer is not None:
             established = dealer.established
             dealer.advance(now)
@@ -319,7 +323,7 @@ class Driver(ABC):
         if self.dealer is not None and self._link == self._session.link:
             self._session.progressed(self.dealer.progress_at(self._replied_at, now))
         if self.subscriber is not None and self._feed is not None:
-            self._feed.progressed(self.subscriber.progress_at(self._published_at, now) + self.subscriber.setup_s)
+            self._feed.progressed(self.subscriber.progress_at(self._published_at, now))
 
     def _diagnose(self) -> str | None:
         """Return what was observed on the session's connection. Log it once if it is unlikely to pass."""

@@ -44,6 +44,7 @@ import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 
+from zmqraft.client.arguments import IdleDeadline
 from zmqraft.client.leader_search import LeaderSearch
 from zmqraft.client.requests import ClusterInfo, Request, SessionCounters, Silence, decode_cluster_info
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, REQUEST_CONFIG
@@ -103,10 +104,10 @@ class _Deadlines:
         self._added = 0
         self._sweep_at = _SWEEP_MIN
 
-    def add(self, request: Request) -> None:
+    def add(self, request: Request, deadline: float) -> None:
         """Add a live request."""
         self._added += 1
-        heapq.heappush(self._heap, (request.deadline, self._added, request))
+        heapq.heappush(self._heap, (deadline, self._added, request))
         if len(self._heap) >= self._sweep_at:
             self._heap = sorted(item for item in self._heap if item[2].live)
             self._sweep_at = max(2 * len(self._heap), _SWEEP_MIN)
@@ -174,6 +175,9 @@ class ClientSession:
         self._timed_out_url: str | None = None
         #: When the connection last made progress without a response, and until when overdue requests are left alone.
         self._progress_at = self._extended_until = -math.inf
+        #: The same progress without the handshakes of later connections, which a hung peer completes, too.
+        self._transfer_at = -math.inf
+        self._connected_at = math.inf
         self._grace_delay_s = grace_delay_s
         self._heartbeat_s = heartbeat_s
         self._members_interval_s = heartbeat_s if heartbeat_s > 0 else members_interval_s
@@ -233,7 +237,7 @@ class ClientSession:
             self._started += 1
             request.number = self._started
         if request.deadline < math.inf:
-            self._deadlines.add(request)
+            self._deadlines.add(request, request.deadline)
         if request.id in self._table:
             self._start_twin(self._table[request.id], request)
             return
@@ -339,12 +343,15 @@ class ClientSession:
             else:
                 self._become_ready(now)
         self._timeout_s = self._base_timeout_s + setup_s
+        self._connected_at = now
         self.progressed(now)
 
     def progressed(self, at: float) -> None:
         """Note that bytes of a handshake or an incomplete message moved at this time. Timeouts count from then."""
         if at > self._progress_at:
             self._progress_at = at
+            if self.link == 1 or at > self._connected_at:
+                self._transfer_at = at
             if self._phase is _Phase.PROBING:
                 self._phase_ends = max(self._phase_ends, at + self._timeout_s)
 
@@ -405,6 +412,9 @@ class ClientSession:
     def tick(self, now: float) -> None:
         """Do everything that is due at ``now``."""
         while (request := self._deadlines.pop_due(now)) is not None:
+            if (deadline := self._extended_deadline(request)) > now:
+                self._deadlines.add(request, deadline)
+                continue
             self._give_up(request)
             problem = self.problem
             if problem is None and self._phase in (_Phase.PROBING, _Phase.PAUSED):
@@ -424,6 +434,15 @@ class ClientSession:
         elif now >= self._phase_ends:
             self._has_probe_timed_out |= self._phase is _Phase.PROBING
             self._phase_over(now)
+
+    def _extended_deadline(self, request: Request) -> float:
+        """Return the deadline of a request, which moves if it comes from an `IdleTimeout`."""
+        deadline = request.deadline
+        if not isinstance(deadline, IdleDeadline):
+            return deadline
+        timeout, setup_s = deadline.timeout, self._timeout_s - self._base_timeout_s
+        extended = max(deadline, self._transfer_at + timeout) + setup_s + _transfer_time_s(request)
+        return min(extended, deadline - timeout + timeout.limit_s)
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. May be called twice."""
@@ -595,6 +614,7 @@ class ClientSession:
         self.is_ours = self.has_heard = False
         self._timeout_s = self._base_timeout_s
         self._progress_at = self._extended_until = -math.inf
+        self._connected_at = math.inf
         self._outbox.clear()
         self._waiting.clear()
         self._own.clear()
@@ -750,8 +770,7 @@ class ClientSession:
 
     def _time_out(self, request: Request, now: float) -> None:
         """Give up on the connection, unless the backoff or a large request calls for more time."""
-        size = max(sum(map(len, each.frames)) for each in self._waiting.values())
-        allowed_s = self._timeout_s * self._backoff + (size / _RATE_MIN if size >= _LARGE_SIZE else 0.0)
+        allowed_s = self._timeout_s * self._backoff + max(map(_transfer_time_s, self._waiting.values()))
         until = max(request.touched, self._progress_at) + allowed_s
         if until > now:
             self._extended_until = min(until, now + self._timeout_s)
@@ -781,6 +800,12 @@ class ClientSession:
             question = _Probe(self.secret)
             self._ask_own(question, now)
             self.await_reply(question, now)
+
+
+def _transfer_time_s(request: Request) -> float:
+    """Return the extra time that a request gets because of its size."""
+    size = sum(map(len, request.frames))
+    return size / _RATE_MIN if size >= _LARGE_SIZE else 0.0
 
 
 def _encode_question(secret: bytes) -> list[bytes]:

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import Any, Final
 
 from zmqraft.asyncio import ZmqRaftPeerClient
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
@@ -16,7 +17,7 @@ __all__ = ["watch", "web_url"]
 
 #: How often the members are asked, and how long each has to answer, in seconds.
 _INTERVAL: Final = 1.0
-_PATIENCE: Final = 0.9
+_PATIENCE: Final = IdleTimeout(0.9)
 #: How many changes of the leader are shown.
 _CHANGES_MAX: Final = 10
 

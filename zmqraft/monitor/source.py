@@ -14,6 +14,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final
 
 import zmqraft.asyncio
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import Protocols
@@ -111,7 +112,7 @@ class Source:
             raise ClosedError("the peer is not running")
         if node.is_member and (url := node.peers.get(node.replica.id)) is not None:
             with contextlib.closing(node.runner.connect(url, node.secret)) as client:
-                frames = client.submit_message(PEER_STATUS, deadline_s=_PATIENCE).result()
+                frames = client.submit_message(PEER_STATUS, deadline_s=IdleTimeout(_PATIENCE)).result()
             status: dict[str, Any] = Protocols.PEER_STATUS.decode_response(frames)[0]
             return status
         return {"state": "Observer", "id": node.replica.id, "leaderId": None, "lastApplied": node.replica.index}

@@ -217,7 +217,7 @@ class Connection:
             return -math.inf
         retransmits, sent_ms, arrived_ms, unsent_size = info
         sent_at, arrived_at = now - sent_ms / 1000, now - arrived_ms / 1000
-        if self.failures:
+        if self.state is State.CONNECTED:
             received_at = max(received_at, self._began + self.setup_s)
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
         # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient
-from zmqraft.client.arguments import Urls
+from zmqraft.client.arguments import IdleTimeout, Urls
 from zmqraft.client.waiting import run
 from zmqraft.errors import OutcomeUnknownError, ReplicaFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import new_request_id
@@ -182,7 +182,7 @@ class ClientBase(Caller, ABC):
         while True:
             is_last = left_s is not None and left_s <= patience_s
             try:
-                wait_s = left_s if is_last else patience_s
+                wait_s = left_s if is_last else IdleTimeout(patience_s, left_s)
                 (answer,) = await self._request(url, "request_message", *message, deadline_s=wait_s)
                 if answer:
                     break

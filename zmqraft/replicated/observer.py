@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import urls_with_keys
@@ -26,7 +27,7 @@ __all__ = ["Observation"]
 logger = logging.getLogger(__name__)
 
 #: A peer that does not answer for so many seconds is given up, and the next one is asked.
-_PATIENCE: Final = ENTRIES_PATIENCE + 0.75
+_PATIENCE: Final = IdleTimeout(ENTRIES_PATIENCE + 0.75)
 #: The pause after all peers were asked in vain, in seconds.
 _RETRY_DELAY: Final = 0.2
 #: The pause after this program could not use the state of a peer, in seconds.

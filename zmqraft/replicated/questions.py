@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
+from zmqraft.client.arguments import IdleTimeout
 from zmqraft.constants import QUESTION, REQUEST_ID_SIZE
 from zmqraft.errors import ReplicaFailedError, RequestTimeoutError, shown
 from zmqraft.protocol import EntryBatch
@@ -249,7 +250,9 @@ async def fetch_state(node: Node, client: Connection, least_index: int) -> tuple
     parts: list[bytes] = []
     index, size, received = least_index, 0, 0
     while not parts or received < size:
-        _, (found, size, part) = await ask(node, client, [least_index, "state", received, index], _PATIENCE)
+        _, (found, size, part) = await ask(
+            node, client, [least_index, "state", received, index], IdleTimeout(_PATIENCE)
+        )
         if not part or (parts and found != index):
             raise RequestTimeoutError("the peer no longer has the snapshot that it was sending")
         index = found

@@ -6,7 +6,7 @@ import errno
 import logging
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import zmq
 
@@ -28,7 +28,7 @@ _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV)
 
 def bind(
     listener: zmq.Socket[bytes], url: str, others: Sequence[str] = (), is_closing: Callable[[], bool] = lambda: False
-) -> list[str]:
+) -> Iterator[str]:
     """Bind all addresses of a url that this machine has.
 
     Args:
@@ -37,27 +37,27 @@ def bind(
         others: The urls of the peers that must be able to connect. Empty if the user has chosen what to bind.
         is_closing: Ends the wait for the resolver when it returns True.
 
-    Returns:
-        The numeric urls that were bound.
+    Yields:
+        Each numeric url right after it was bound, while it is the socket's ZMQ_LAST_ENDPOINT.
 
     Raises:
         ConfigurationError: The host name does not resolve in time.
         ClosedError: ``is_closing`` returned True.
         zmq.ZMQError: An address is in use, or this machine has none of them.
     """
-    bound, errors = [], []
-    for each in _numeric_urls(url, others, is_closing):
+    urls, errors = _numeric_urls(url, others, is_closing), []
+    for each in urls:
         listener.setsockopt(zmq.IPV6, int("[" in each))
         try:
             listener.bind(each)
-            bound.append(each)
         except zmq.ZMQError as error:
             if error.errno not in _NOT_LOCAL:
                 raise
             errors.append(error)
-    if not bound:
+        else:
+            yield each
+    if len(errors) == len(urls):
         raise errors[0]
-    return bound
 
 
 def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:

@@ -151,10 +151,10 @@ class BroadcastStateMachine(StateMachineBase):
         if self._access is not None:
             self._access.keys.protect_listener(socket)
         try:
-            bind(socket, self._bind, self._other_urls)
+            for _ in bind(socket, self._bind, self._other_urls):
+                self._resources.enter_context(accepting(socket, self.dropped))
         except zmq.ZMQError as error:
             raise cannot_bind(self._bind, error) from error
-        self._resources.enter_context(accepting(socket, self.dropped))
         self._socket = socket
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:

@@ -687,13 +687,15 @@ class _PeerThread:
         """Bind a url, or ``forwarded_to`` if the address is not one of this machine. Return the most exposed url."""
         settings = self._settings
         others = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
+        bound = []
         try:
-            bound = bind(self._router, url, others, lambda: self.is_closing)
+            for each in bind(self._router, url, others, lambda: self.is_closing):
+                bound.append(each)
+                stack.enter_context(accepting(self._router, self.engine.dropped, self._memory_has_grown))
         except zmq.ZMQError as error:
             if error.errno == zmq.EADDRNOTAVAIL and forwarded_to is not None:
                 return self._bind(forwarded_to, stack)
             raise cannot_bind(url, error) from error
-        stack.enter_context(accepting(self._router, self.engine.dropped, self._memory_has_grown))
         return min(bound, key=is_loopback)
 
     def _has_made_way(self) -> bool:

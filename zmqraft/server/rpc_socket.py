@@ -146,7 +146,7 @@ class ZmqRpcSocket(Connection):
             "state": self.state.value,
             "address": self.address,
             "failure": None if failure is None else failure.name.lower(),
-            "problem": None if failure is None else self.explain(failure),
+            "problem": None if failure is None else str(self.explain(failure)),
             "problemSeconds": None if failure is None else max(now - since, 0.0),
         }
 
