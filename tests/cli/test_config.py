@@ -149,7 +149,7 @@ def test_members_that_change_meanwhile(small: FakePeers) -> None:
 
 
 def test_nobody_is_there() -> None:
-    assert_fails_in_one_line(config("-t", "50", "127.0.0.1:1"), "no answer from tcp://127.0.0.1:1 within 0.05 s")
+    assert_fails_in_one_line(config("-t", "50", "127.0.0.1:1"), "tcp://127.0.0.1:1 ", " 0.05 s: ")
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,7 @@ def test_scanning_and_watching(kv: Commands, config: Path) -> None:
 
 def test_mistakes(config: Path) -> None:
     assert_fails_in_one_line(run_command("kv", "put", "-c", config, "--request-id", "x", "k", "v"), "--request-id")
-    assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "no answer from")
+    assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "127.0.0.1:1")
     assert_fails_in_one_line(run_command("kv", "run", "-c", "/nowhere.yaml"), "/nowhere.yaml")
     assert_fails_in_one_line(run_command("kv", "get", "-c", config, "\udcff"), "argument 'key'")
     large = run_command("kv", "put", "-c", config, "key", input=bytes(9_000_000))

@@ -203,7 +203,7 @@ def test_info_shows_who_does_not_answer(config: Path) -> None:
 def test_a_cluster_that_does_not_answer_is_one_line(config: Path, arguments: list[str]) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     result = run_command(*arguments, "-u", url, "--timeout", "0.1")
-    assert_fails_in_one_line(result, f"no answer from {url} within 0.1 s")
+    assert_fails_in_one_line(result, url, " 0.1 s: ")
     # A peer does not answer a client with a wrong secret either.
     assert_fails_in_one_line(run_command(*arguments, "-c", config, "--secret", "wrong", "--timeout", "0.1"))
 

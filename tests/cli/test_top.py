@@ -31,7 +31,8 @@ def test_addresses_are_shown_without_their_keys(tmp_path: Path) -> None:
     result = run_command("top", "-c", tmp_path / "cluster.yaml")
     assert result.stdout.decode().splitlines()[2].split() == [f"tcp://127.0.0.1:{port}"] * 2 + ["no", "answer"]
     result = run_command("kv", "get", "-c", tmp_path / "cluster.yaml", "--timeout", "0.1", "name")
-    assert result.stderr.startswith(b"zmqraft: no answer from tcp://127.0.0.1:%d within 0.1 s: " % port)
+    assert b"tcp://127.0.0.1:%d " % port in result.stderr
+    assert b" 0.1 s: " in result.stderr
 
 
 def test_it_says_why_there_is_this_leader(tmp_path: Path) -> None:

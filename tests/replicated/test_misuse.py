@@ -112,7 +112,7 @@ def test_a_client_with_a_wrong_address() -> None:
     for peers in ({"a": address}, [address], address):
         with (
             Client(peers, secret="sekret", deadline_s=0.1) as client,
-            pytest.raises(RequestTimeoutError, match=f"no answer from {address} before .* have the object Shop"),
+            pytest.raises(RequestTimeoutError, match=f"{address} (refuses connections|does not respond|before)"),
         ):
             client.query(Shop.total)
 

@@ -17,7 +17,7 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, remark
 from zmqraft.cli.peer_lists import MemberChange, Peers, member_change
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
-from zmqraft.client.arguments import IdleTimeout
+from zmqraft.client.requests import IdleTimeout
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
 from zmqraft.server.checks import camel_case

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
+from zmqraft.client.requests import IdleDeadline, IdleTimeout
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol.keys import Keys, check_has_key
@@ -119,26 +120,6 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
         for _, url in peers:
             check_has_key(url)
     return peers
-
-
-class IdleTimeout(float):
-    """A ``deadline_s`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
-
-    The time for the first handshake and for transferring large messages does not count, up to ``limit_s`` in total.
-    """
-
-    limit_s: float
-
-    def __new__(cls, seconds: float, limit_s: float | None = None) -> IdleTimeout:
-        timeout = super().__new__(cls, seconds)
-        timeout.limit_s = math.inf if limit_s is None else limit_s
-        return timeout
-
-
-class IdleDeadline(float):
-    """The earliest time at which an `IdleTimeout` expires."""
-
-    timeout: IdleTimeout
 
 
 def deadline_after(seconds: float | None, now: float) -> float:

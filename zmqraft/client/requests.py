@@ -135,6 +135,26 @@ class _NoSink:
 NO_SINK: Final[ResultSink] = _NoSink()
 
 
+class IdleTimeout(float):
+    """A ``deadline_s`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
+
+    The time for the first handshake and for transferring large messages does not count, up to ``limit_s`` in total.
+    """
+
+    limit_s: float
+
+    def __new__(cls, seconds: float, limit_s: float | None = None) -> IdleTimeout:
+        timeout = super().__new__(cls, seconds)
+        timeout.limit_s = math.inf if limit_s is None else limit_s
+        return timeout
+
+
+class IdleDeadline(float):
+    """The earliest time at which an `IdleTimeout` expires."""
+
+    timeout: IdleTimeout
+
+
 class Silence(enum.Enum):
     """What counts as a sign of life from the leader when the reply to a request is overdue."""
 

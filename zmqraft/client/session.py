@@ -44,9 +44,8 @@ import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 
-from zmqraft.client.arguments import IdleDeadline
 from zmqraft.client.leader_search import LeaderSearch
-from zmqraft.client.requests import ClusterInfo, Request, SessionCounters, Silence, decode_cluster_info
+from zmqraft.client.requests import ClusterInfo, IdleDeadline, Request, SessionCounters, Silence, decode_cluster_info
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, REQUEST_CONFIG
 from zmqraft.errors import (
     AccessDeniedError,

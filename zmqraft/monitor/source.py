@@ -14,7 +14,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final
 
 import zmqraft.asyncio
-from zmqraft.client.arguments import IdleTimeout
+from zmqraft.client.requests import IdleTimeout
 from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import Protocols

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient
-from zmqraft.client.arguments import IdleTimeout, Urls
+from zmqraft.client.arguments import Urls
+from zmqraft.client.requests import IdleTimeout
 from zmqraft.client.waiting import run
 from zmqraft.errors import OutcomeUnknownError, ReplicaFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import new_request_id
@@ -19,7 +20,7 @@ from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.clock import LogClock
 from zmqraft.replicated.objects import ClassCommand, ClassQuery
 from zmqraft.replicated.peer import DEADLINE_S, Caller, Tracer, checked_secret, traced
-from zmqraft.replicated.questions import CALL, MESSAGE
+from zmqraft.replicated.questions import CALL, CALL_SIZE_MAX, MESSAGE
 from zmqraft.replicated.replica import codec_for, decode_result, encode_arguments, encode_call
 from zmqraft.replicated.values import Codec
 
@@ -140,7 +141,9 @@ class ClientBase(Caller, ABC):
                 await self._ask(command, [0, "time"], left)
         try:
             data = encode_call(codec, name, self._clock.time_us(time.monotonic()), given, defaults)
-            result = await self._ask(command, [0, "call", request_id, data], left)
+            result = None
+            if len(data) <= CALL_SIZE_MAX:
+                result = await self._ask(command, [0, "call", request_id, data], left)
             if result is None:
                 # The leader says whether it refuses the entry.
                 index = await self._request(None, "request_update", request_id, data, deadline_s=left())

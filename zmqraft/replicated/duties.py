@@ -13,7 +13,6 @@ import random
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
-from zmqraft.client.arguments import IdleTimeout
 from zmqraft.errors import NotSupportedError, ReplicaFailedError, RequestError, RequestExpiredError, StorageError
 from zmqraft.replicated.clock import reached_by_majority
 from zmqraft.replicated.questions import AT_ONCE, ask, fetch_state
@@ -43,7 +42,7 @@ _WRITE_DEADLINE: Final = 5.0
 #: If its clock and the time of the log differ by more than this, the leader asks the other peers for their clocks.
 _DOUBT_US: Final = 10_000_000
 #: How long to wait for the clock of another peer, in seconds.
-_TIME_PATIENCE: Final = IdleTimeout(1.0)
+_TIME_PATIENCE: Final = 1.0
 #: How long to wait for a peer whose state may be copied, in seconds. Its program may be busy.
 _SOURCE_PATIENCE: Final = 10.0
 #: How long to wait between attempts to copy the state of another peer, in seconds. The delay doubles after each attempt
@@ -306,7 +305,7 @@ class Duties:
             return False
         try:
             with contextlib.closing(runner.connect(url, self._node.secret)) as client:
-                await runner.result(client.submit_config(deadline_s=IdleTimeout(deadline_s)))
+                await runner.result(client.submit_config(deadline_s=deadline_s))
         except RequestError:
             return False
         return True

@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from zmqraft.client.arguments import IdleTimeout
+from zmqraft.client.requests import IdleTimeout
 from zmqraft.constants import QUESTION, REQUEST_ID_SIZE
 from zmqraft.errors import ReplicaFailedError, RequestTimeoutError, shown
 from zmqraft.protocol import EntryBatch
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from zmqraft.replicated.node import Node
     from zmqraft.replicated.runner import Connection
 
-__all__ = ["AT_ONCE", "CALL", "ENTRIES_PATIENCE", "MESSAGE", "Answers", "ask", "fetch_state"]
+__all__ = ["AT_ONCE", "CALL", "CALL_SIZE_MAX", "ENTRIES_PATIENCE", "MESSAGE", "Answers", "ask", "fetch_state"]
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ _WAITING_MAX: Final = 4096
 _WAITING_SIZE_MAX: Final = 64 * 1024 * 1024
 _PATIENCE: Final = 10.0
 #: Larger commands go to the leader directly.
-_CALL_SIZE_MAX: Final = 16 * 1024
+CALL_SIZE_MAX: Final = 16 * 1024
 #: An observer gets an empty answer if there are no new entries for so many seconds.
 ENTRIES_PATIENCE: Final = 0.5
 #: A snapshot is sent in parts of this many bytes, and entries in parts of about as many.
@@ -172,7 +172,7 @@ class Answers:
         """Run a command for a client, so that it does not have to wait for a leader whose program is busy."""
         if not type(request_id) is type(data) is bytes or len(request_id) != REQUEST_ID_SIZE or not data:
             raise TypeError("a command needs a request id and an entry")
-        if self._node.in_flight >= _WAITING_MAX or len(data) > _CALL_SIZE_MAX:
+        if self._node.in_flight >= _WAITING_MAX or len(data) > CALL_SIZE_MAX:
             return None  # handing it over could block
         calling: Future[bytes] = Future()
         calling.add_done_callback(lambda done: self._send(question, None if done.exception() else done.result()))
