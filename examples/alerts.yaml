@@ -17,7 +17,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Member {{ $labels.follower }} does not answer the leader. The cluster may not survive another loss.
-          remedy: Start it again. The last lines of its log say why it stopped. If its disk is lost, add a peer with a new id.
+          remedy: Start it again. The last lines of its log say why it stopped. If its disk is lost, start it with an empty one.
 
       - alert: ZmqraftPeerHangs
         expr: zmqraft_up == 0

@@ -9,6 +9,7 @@ import pytest
 from support.virtual_cluster import SECRET, Peer, VirtualCluster
 from zmqraft.constants import CAPABILITIES
 from zmqraft.protocol import Protocols
+from zmqraft.server.identities import routing_id
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -24,49 +25,21 @@ def write_to(cluster: VirtualCluster, peer_id: str, value: bytes) -> None:
     cluster.run_until(lambda: cluster.committed(request_id) is not None)
 
 
-def test_a_peer_whose_first_configuration_lists_only_itself(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = VirtualCluster(3)
-    alone, *others = cluster.peers.values()
-    alone.configured = ["1"]
+def test_peers_join_the_one_that_lists_only_itself() -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    cluster.peers["1"].configured = ["1"]
     cluster.start()
-    cluster.run_until(lambda: any(peer.role == "leader" for peer in others))
-    leader = next(peer for peer in others if peer.role == "leader")
-    for number in range(3):
-        write_to(cluster, "1", b"one %d" % number)
-        write_to(cluster, leader.id, b"two %d" % number)
-    cluster.run(60.0)
-    assert data(alone) == [b"one 0", b"one 1", b"one 2"]
-    assert [data(peer) for peer in others] == [[b"two 0", b"two 1", b"two 2"]] * 2
-    assert [peer.failure for peer in cluster.peers.values()] == [None] * 3
-    told = [message for message in warnings(caplog) if "another cluster" in message]
-    assert {message[:2] for message in told} >= {"1:", f"{leader.id}:"}
-    assert len(told) == len(set(told)) <= 4
-
-
-@pytest.mark.parametrize("first", ["12", "345"])
-def test_two_majorities_of_peers_with_different_lists(first: str) -> None:
-    """Neither cluster counts votes or acknowledgements of the other, whichever starts first."""
-    cluster = VirtualCluster(5)
-    for peer_id in "12":
-        cluster.peers[peer_id].configured = ["1", "2"]
-    cluster.start(*first)
-    cluster.run(1.0)
-    cluster.start(*(peer_id for peer_id in cluster.ids if peer_id not in first))
-    cluster.run(2.0)
-    small, large = (next(peer for peer in cluster.leaders if peer.id in ids) for ids in ("12", "345"))
-    write_to(cluster, small.id, b"small")
-    write_to(cluster, large.id, b"large")
-    cluster.run(5.0)
-    assert [data(peer) for peer in cluster.peers.values()] == [[b"small"]] * 2 + [[b"large"]] * 3
-    assert [peer.failure for peer in cluster.peers.values()] == [None] * 5
+    cluster.commit(b"first")
+    cluster.run(10.0)
+    assert [(peer.members, data(peer)) for peer in cluster.alive] == [("1", [b"first"])] * 3
 
 
 def test_a_member_that_comes_back_with_the_data_of_another_cluster(caplog: pytest.LogCaptureFixture) -> None:
-    cluster, other = VirtualCluster(4), VirtualCluster(3)
+    cluster, other = (VirtualCluster(3, seed, is_bootstrapped=False) for seed in (1, 2))
     for each in (cluster, other):
         each.start()
         for number in range(5):
-            each.commit(b"%d of %d" % (number, len(each.ids)))
+            each.commit(b"%d of %d" % (number, each is cluster))
         each.run(1.0)
     follower = next(peer for peer in cluster.peers.values() if peer.role == "follower" and peer.id in other.peers)
     swapped = other.peers[follower.id]
@@ -85,7 +58,7 @@ def test_a_member_that_comes_back_with_the_data_of_another_cluster(caplog: pytes
 
 
 def test_a_peer_that_joins_takes_the_id_of_the_cluster_and_keeps_it() -> None:
-    cluster = VirtualCluster(3)
+    cluster = VirtualCluster(3, is_bootstrapped=False)
     four = cluster.add("4", "123")
     cluster.start()
     cluster.commit(b"first")
@@ -100,11 +73,12 @@ def test_a_peer_that_joins_takes_the_id_of_the_cluster_and_keeps_it() -> None:
     assert ids[0]
 
 
-def test_a_peer_that_joins_does_not_read_from_two_clusters(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_peer_that_joins_does_not_read_from_two_clusters() -> None:
     """The configuration of peer 4 lists peer 1, which leads its own cluster, and peers 2 and 3 of another one."""
-    cluster = VirtualCluster(3)
+    cluster = VirtualCluster(3, is_bootstrapped=False)
     four = cluster.add("4", "123")
     cluster.peers["1"].configured = ["1"]
+    cluster.peers["2"].configured = cluster.peers["3"].configured = ["2", "3"]
     cluster.start("1", "2", "3")
     cluster.run_until(lambda: len(cluster.leaders) == 2)
     for leader in cluster.leaders:
@@ -119,43 +93,40 @@ def test_a_peer_that_joins_does_not_read_from_two_clusters(caplog: pytest.LogCap
     cluster.crash(*source_ids)
     cluster.run(30.0)
     assert [value[-1:] for value in data(four)] == [source.id.encode()] * 3
-    assert any("another cluster" in message for message in warnings(caplog))
 
 
 def test_data_of_zmq_raft_has_no_id_and_belongs_to_any_cluster(caplog: pytest.LogCaptureFixture) -> None:
     """When a cluster moves from zmq-raft peer by peer, each may start with a different configuration."""
-    cluster = VirtualCluster(3)
+    cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.start()
     cluster.commit(b"first")
     cluster.run(1.0)
     cluster.crash("1", "2", "3")
-    cluster.peers["1"].persistence.cluster_id = None
-    cluster.peers["2"].persistence.cluster_id = None
+    for peer_id in "12":
+        cluster.peers[peer_id].persistence.cluster_id = cluster.peers[peer_id].persistence.admission = None
     cluster.start()
     last = cluster.commit(b"second")
     cluster.run_until(lambda: all(peer.running.last_applied >= last for peer in cluster.peers.values()))
-    assert cluster.peers["1"].persistence.cluster_id is None
     assert not [message for message in warnings(caplog) if "another cluster" in message]
 
 
-def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader() -> None:
     """Two clusters use the same ids and the same secret, and one has a wrong url in its configuration."""
-    cluster = VirtualCluster(3)
+    cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.start()
     leader = cluster.leader()
     cluster.commit(b"first")
     cluster.run(0.5)
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
     before = follower.entries()
-    who = Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, leader.id, "another", b"another run")
+    who = Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, leader.id, b"another run")
     append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, leader.id, leader.term, 1, leader.term, 1)
-    vote = Protocols.PRE_VOTE.encode_request(b"?", SECRET, leader.id, 50, 99, 50, False, "another", b"another run")
+    vote = Protocols.PRE_VOTE.encode_request(b"?", SECRET, leader.id, 50, 99, 50, False, b"another run")
     for frames in (who, append, vote, append):
-        cluster.request(follower.id, b"\7", frames)
+        cluster.request(follower.id, b"\7", frames, routing_id(bytes(8), follower.id, "ab" * 8))
     cluster.run(0.01)
-    assert len(cluster.client_replies[b"\7"]) == 1
+    assert follower.running.dropped["wrong cluster"] == 4
     assert (follower.entries(), follower.term) == (before, leader.term)
     last = cluster.commit(b"second")
     cluster.run_until(lambda: follower.running.last_applied >= last)
     assert cluster.leader() is leader
-    assert len([message for message in warnings(caplog) if "another cluster" in message]) == 1

@@ -16,6 +16,7 @@ if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from support.mutant import Mutant
+from support.mutants_of_admission import ADMISSION
 from support.mutants_of_objects import OBJECTS
 from support.mutants_of_raft import RAFT
 from support.mutants_of_server import SERVER
@@ -23,7 +24,7 @@ from support.mutants_of_storage import STORAGE
 from zmqraft.testing.simulator import RunResult, Workload, run_seed
 from zmqraft.testing.simulator.run import OBJECTS as PROGRAMS
 
-MUTANTS = RAFT + SERVER + STORAGE + OBJECTS
+MUTANTS = RAFT + SERVER + ADMISSION + STORAGE + OBJECTS
 #: Mutants for which the simulator needs more than 20 seeds, and mostly hundreds.
 RARELY_FOUND = frozenset(
     {

@@ -26,6 +26,6 @@ def test_every_transcript_has_a_line() -> None:
 
 
 def test_every_row_has_a_line() -> None:
-    rows = [*(str(number) for number in range(1, 51)), *(f"W{number}" for number in range(1, 28))]
+    rows = [*(str(number) for number in range(1, 53)), *(f"W{number}" for number in range(1, 28))]
     # Each fault has a row in its own table, and one in the table of tests.
     assert [row for row in rows if TEXT.count(f"\n| {row} | ") != 2] == []

@@ -38,6 +38,7 @@ _COMMANDS = {
     "recover": "offline",
     "skip": "offline",
     "init": "keys",
+    "bootstrap": "bootstrap",
     "keys": "keys",
     "demo": "demo",
     "kv": "kv",

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zmqraft.client import LogInfo
 from zmqraft.protocol.url import split_key, with_key
+from zmqraft.server.identities import Rejection
 from zmqraft.utils import PeerAnswer
 
 __all__ = ["Cluster", "Finding", "Peer", "examine", "names"]
@@ -109,6 +110,11 @@ class Cluster:
         return [peer for peer in self.present if peer.id in self.members]
 
     @cached_property
+    def waiting(self) -> list[Peer]:
+        """The members that are up, but have started without data and may not vote yet."""
+        return [peer for peer in self.up if peer.status.get("admission")]
+
+    @cached_property
     def ours(self) -> list[Peer]:
         """The present peers that run zmqraft."""
         return [peer for peer in self.present if peer.status]
@@ -129,7 +135,9 @@ class Cluster:
 def examine(cluster: Cluster) -> list[Finding]:
     """Return everything that is wrong with a cluster, the most important first."""
     checks: list[Callable[[Cluster], Iterator[Finding]]] = [
+        _admission,
         _leader,
+        _misrouted,
         _rivals,
         _silent,
         _foreign,
@@ -162,9 +170,11 @@ def examine(cluster: Cluster) -> list[Finding]:
 def _majority(cluster: Cluster) -> Iterator[Finding]:
     if not cluster.present and any(peer.trouble is None or peer.trouble.kind in _REFUSALS for peer in cluster.peers):
         return  # Perhaps the cluster works, and only ignores whoever asks.
-    up, count = len(cluster.up), len(cluster.members)
+    if cluster.waiting and cluster.leader is None:
+        return  # See `_admission`.
+    up, count = len(cluster.up) - len(cluster.waiting), len(cluster.members)
     missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
-    if up < cluster.quorum:
+    if missing and up < cluster.quorum:
         yield Finding(
             "no majority",
             tuple(missing),
@@ -177,7 +187,7 @@ def _majority(cluster: Cluster) -> Iterator[Finding]:
             "majority at risk",
             tuple(missing),
             f"The cluster will stop if one more member fails: {up} of {count} are available, which is just enough.",
-            f"Bring {names(missing)} back soon. If the data is lost, replace the peer by one with a new id.",
+            f"Bring {names(missing)} back soon. If the data is lost, start the peer with an empty directory.",
         )
     elif count == 2:
         yield Finding(
@@ -188,8 +198,59 @@ def _majority(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _admission(cluster: Cluster) -> Iterator[Finding]:
+    empty = [peer.id for peer in cluster.waiting]
+    logs = [(peer.answer.log.last_index, peer.id) for peer in cluster.up if peer.answer.log and peer.id not in empty]
+    if any(index for index, _ in logs) and len(cluster.members) - len(empty) < cluster.quorum:
+        yield Finding(
+            "majority without data",
+            tuple(empty),
+            f"No leader can be elected: the data of {names(empty)} is missing, and the other members are no majority.",
+            f"If a disk is only not mounted, mount it and restart. Otherwise stop {max(logs)[1]}, make it the only "
+            "member (see zmqraft recover --help), and start it again. Empty peers in its list then join by themselves.",
+            stops_cluster=True,
+            may_pass=True,
+        )
+        return
+    for peer in cluster.ours:
+        if (admission := peer.status["admission"]) is None:
+            continue
+        awaited = admission["waitingFor"]
+        down = set(awaited) - {each.id for each in cluster.present}
+        if not awaited:
+            remedy = "It takes part as soon as it has copied the log of a leader. Replace no other peer until then."
+        elif not down:
+            remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
+        elif admission["state"] == "bootstrapping":
+            remedy = f"Start {names(down)}. Only if there is no data either: zmqraft bootstrap {cluster.option}"
+        elif cluster.leader is not None:
+            remedy = f"Start {names(down)}, or remove it: zmqraft config {cluster.option} -d {','.join(sorted(down))}"
+        else:
+            remedy = f"Start {names(down)}, with its data. Only if that is impossible, see: zmqraft recover --help"
+        stops = len(cluster.up) - len(empty) < cluster.quorum
+        yield Finding(
+            "not admitted", (peer.id,), f"{admission['message']}.", remedy, stops_cluster=stops, may_pass=True
+        )
+
+
+def _misrouted(cluster: Cluster) -> Iterator[Finding]:
+    present = {peer.id for peer in cluster.present}
+    for peer in cluster.ours:
+        for peer_id, rejection in peer.status["rejections"].items():
+            is_wrong_peer = rejection["reason"] == Rejection.WRONG_PEER
+            if is_wrong_peer or (rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in present):
+                yield Finding(
+                    "wrong address",
+                    (peer.id, peer_id),
+                    f"On the machine of {peer.id}, the address of {peer_id} leads to "
+                    f"{rejection['by'] if is_wrong_peer else 'another cluster'}.",
+                    f"Correct the DNS record, the hosts file or the port forwarding for {peer_id}.",
+                    may_pass=True,
+                )
+
+
 def _leader(cluster: Cluster) -> Iterator[Finding]:
-    if cluster.leader is None and len(cluster.up) >= cluster.quorum:
+    if cluster.leader is None and len(cluster.up) - len(cluster.waiting) >= cluster.quorum:
         changes = [change for peer in cluster.ours for change in peer.status["leaders"]]
         *_, reason = max(changes, key=lambda change: change[2], default=("no reason is known",))
         yield Finding(
@@ -228,7 +289,12 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
         leads = peer.answer.log is not None and peer.answer.log.is_leader
         if (leader.id, peer.id) in broken:
             continue
-        if follower is not None and follower["contactSeconds"] > _SILENCE_MAX and not leads:
+        if (
+            follower is not None
+            and follower["contactSeconds"] > _SILENCE_MAX
+            and not leads
+            and peer.id not in leader.status["rejections"]
+        ):
             yield Finding(
                 "cut off",
                 (peer.id,),
@@ -281,18 +347,14 @@ def _foreign(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.peers:
         if peer.answer.config is None or peer in cluster.present:
             continue
-        remedy = (
-            f"Stop it, and remove it here: zmqraft config {cluster.option} -d {peer.id}. Then add a peer with a new "
-            "id, and with an empty data directory."
-        )
+        remedy = "Check its address. If that is right, restart it with an empty data directory and this list of peers."
         if peer.answer.log is not None and peer.answer.log.last_index > last_index:
             # The others may have begun anew, after they had lost their data.
             remedy = (
                 f"Its log is longer: {peer.answer.log.last_index} entries, not {last_index}. So first find out which "
-                "cluster has the right data. Stop the peers of the other one, and replace them by peers with new ids "
-                "and empty data directories."
+                "cluster has the right data. Restart the peers of the other one with empty data directories."
             )
-        wrong = f"{peer.id} belongs to another cluster: it was first started with another list of peers."
+        wrong = f"{peer.id} belongs to another cluster."
         yield Finding("other cluster", (peer.id,), wrong, remedy)
 
 
@@ -315,11 +377,14 @@ def _outsiders(cluster: Cluster) -> Iterator[Finding]:
         # Old members can have a leader of their own.
         if peer.id not in cluster.members and (leader_id is None or leader_id in cluster.members):
             address = with_key(f"{split_key(peer.url)[0]}/{peer.id}", split_key(peer.url)[1])
+            command = f"zmqraft config {cluster.option} -a '{address}'"
             yield Finding(
                 "not a member",
                 (peer.id,),
                 f"{peer.id} runs, but is not a member of the cluster.",
-                f"Add it: zmqraft config {cluster.option} -a '{address}'. If it was removed, stop it.",
+                f"It was removed, so stop it, or add it again: {command}"
+                if peer.id in peer.status.get("removed", ())
+                else f"Restart the members with a list that names it, or run: {command}",
                 may_pass=True,
             )
     different = {peer_id for peer_id, _ in cluster.listed.items() ^ cluster.members.items()}
@@ -470,7 +535,7 @@ def _lost_data(cluster: Cluster) -> Iterator[Finding]:
                 "lost data",
                 (peer_id,),
                 f"{peer_id} has lost entries that it had acknowledged, so it does not count any more.",
-                f"Remove it: zmqraft config {cluster.option} -d {peer_id}. Then add a new peer with a new id.",
+                f"Perhaps its disk was rolled back. Stop {peer_id}, delete its data directory, and start it again.",
             )
 
 

@@ -71,7 +71,7 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
     This is the last resort, if a majority of the members is lost for good. If one of them can still come back, wait for
     it. Entries that only the lost peers had are gone, even if they were acknowledged. If several peers are left, choose
     the one with the highest last term in its log. If these are equal, choose the longest log. Never start the other
-    peers with their old data again. Once this peer runs, add new peers, with new ids, with zmqraft config.
+    peers with their old data again. Once this peer runs, it adds the listed peers that start with empty directories.
 
     This copies every file before changing it, and prints the paths of the copies.
     """
@@ -87,8 +87,8 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
             output.line(copy)
     if recovery.is_new:
         remark(
-            f"entry {recovery.index} of term {recovery.term} has the new members. Remove the others from the "
-            "configuration file, and start the peer"
+            f"entry {recovery.index} of term {recovery.term} has the new members. Delete the data of the others, and "
+            "start the peers. Those in the configuration file then join again"
         )
     else:
         remark("nothing to change: these are already the members")

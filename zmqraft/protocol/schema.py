@@ -213,7 +213,7 @@ class Protocols:
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
-        "is_ours:bool? is_poll:bool?",
+        "is_ours:bool? peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint consumers:json? waits_for:string?",
     )
@@ -221,7 +221,7 @@ class Protocols:
     POLL: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
-        "is_ours:bool? is_poll:bool?",
+        "is_ours:bool? peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint record:string? copied_size:uint? is_caught_up:bool?",
     )

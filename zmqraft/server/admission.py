@@ -129,11 +129,21 @@ class Admission:
 
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
+        self._choose_cluster()
         grant = self._as_founder() or self._by_bootstrap(now) or self._by_copy()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
             logger.warning("%s", self.status(now)["message"])
         return grant
+
+    def _choose_cluster(self) -> None:
+        """Stay with the cluster of the first leader that responds, in case the list mixes up two."""
+        identities, reports = self._identities, self._survey.reports
+        bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
+        identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
+        for peer_id, cluster_id in bound.items():
+            if identities.cluster_id not in ("", cluster_id):
+                del reports[peer_id]
 
     def complete(self, grant: Grant) -> None:
         """Clear the mark in `record`. The term and the configuration of the grant must be on disk."""
@@ -199,8 +209,6 @@ class Admission:
         raft = self._raft
         if (leader_id := self.leader_id) is not None:
             leader = self._survey.reports[leader_id]
-            if leader.is_bound:
-                self._identities.adopt(leader.record.cluster_id)
             if (self._target is None or self._target.term < leader.term) and not self._unconfirmed(leader):
                 self._target = leader
         target = self._target

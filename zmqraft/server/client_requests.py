@@ -512,10 +512,10 @@ class ClientRequests:
         self._reply(identity, message_id, Protocols.REQUEST_CONFIGURATION.encode_response(*values))
 
     def _request_log_info(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        _, _, is_ours, is_poll = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
+        _, _, is_ours, peer_id = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
         raft = self._raft
         status = (dict(raft.configuration.consumers), self.compaction_waits_for) if is_ours else ()
-        reply = (Protocols.POLL if is_poll else Protocols.REQUEST_LOG_STATUS).encode_response(
+        reply = (Protocols.POLL if peer_id else Protocols.REQUEST_LOG_STATUS).encode_response(
             raft.is_leader,
             raft.known_leader_id,
             raft.current_term,
@@ -525,7 +525,7 @@ class ClientRequests:
             raft.log.last_index,
             self._log.snapshot.size,
             self._log.prune_index,
-            *(self._report(now) if is_poll else status),
+            *(self._report(now) if peer_id else status),
         )
         self._reply(identity, message_id, reply)
 

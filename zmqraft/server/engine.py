@@ -157,7 +157,7 @@ class Engine:
         #: The index up to which `take_committed` has returned entries.
         self.submitted_index = last_applied
         self._identities = Identities(settings.id, persistence.cluster_id, run_id)
-        self._survey = Survey(settings.secret)
+        self._survey = Survey(settings.id, settings.secret)
         self.admission = Admission(self.raft, settings, self._identities, self._survey, record, now)
         self._promotion = Promotion(self.raft, settings, self._identities, self._survey)
         self._clock = WallClock()
@@ -466,9 +466,13 @@ class Engine:
 
     def _report_stranger(self, frames: Sequence[bytes], now: float) -> None:
         """Log who sends a wrong secret: once an hour for each peer, and once an hour for all clients together."""
-        stranger = ""
-        if PeerRequests.is_peer_type(frames[2]):
-            stranger = b"".join(frames[_FRAMES_MIN : _FRAMES_MIN + 1])[:_NAME_SIZE_MAX].decode(errors="replace")
+        # Where a peer states its id. One without data sends nothing but polls.
+        names = frames[_FRAMES_MIN:] if PeerRequests.is_peer_type(frames[2]) else ()
+        if frames[2] == constants.REQUEST_LOG_INFO:
+            names = frames[_FRAMES_MIN + 1 :]
+        if not names and is_peer_connection(frames[0]):
+            return
+        stranger = b"".join(names[:1])[:_NAME_SIZE_MAX].decode(errors="replace")
         if stranger not in self._report_at and len(self._report_at) >= _STRANGERS_MAX:
             return
         self.strangers[stranger] = now

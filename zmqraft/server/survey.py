@@ -95,9 +95,9 @@ class Report:
 class Survey:
     """Polls in rounds, and keeps the latest report of each peer. Times are in seconds."""
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, peer_id: str, secret: bytes) -> None:
         self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
-        self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, False, True)
+        self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, False, peer_id)
         self.reports: dict[str, Report] = {}
         #: The number of the latest round.
         self.round = 0

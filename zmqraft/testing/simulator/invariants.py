@@ -219,6 +219,13 @@ class Invariants(Agreement):
             is_spent = (raft.current_term, raft.voted_for is not None) >= (term, True)
             if is_counted and not is_spent and {peer.id, candidate_id} <= raft.configuration.urls.keys():
                 raise Violation("admission", f"{peer.id} could vote again in term {term}")
+        first = [
+            other.configuration
+            for other in others.values()
+            if other.commit_index and other.is_admitted and not other.configurations.current_index
+        ]
+        if first and not raft.configurations.current_index and raft.configuration.urls != first[0].urls:
+            raise Violation("admission", f"{peer.id} takes {sorted(raft.configuration.urls)} for the first members")
         # Leaders of earlier terms cannot commit any more.
         logs = [
             self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term
@@ -497,6 +504,8 @@ class Invariants(Agreement):
         ``request`` begins with the message type.
         """
         self.replies += 1
+        if not peer.running.raft.is_admitted:
+            raise Violation("admission", f"{peer.id} responds to a leader or a candidate before it is admitted")
         if request[0] == constants.REQUEST_VOTE:
             term, granted = Protocols.REQUEST_VOTE.decode_response(reply)
             self._check_vote_durable(peer, term, request[2].decode() if granted else None)

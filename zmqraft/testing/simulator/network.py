@@ -95,7 +95,7 @@ class Network:
         #: How many bytes per second a process can send, if that is limited, and how many it has sent at that rate.
         self.bandwidth: dict[str, float] = {}
         self.sent_sizes: Counter[str] = Counter()
-        self._busy_until: dict[str, float] = {}
+        self._busy_until: dict[str, dict[bytes, float]] = {}
         #: Returns the identity of a new connection from a source to a target, or None to have one made up.
         self.routing_id: Callable[[str, str], bytes | None] = lambda source, target: None
         #: Called with the source and the target when a connection has broken.
@@ -166,7 +166,7 @@ class Network:
         delay = self._random.uniform(self.delay_min, self.delay_max) + self.slow.get(way, 0.0)
         if delay > 0.01:
             self.counts["delayed"] += 1
-        at = self._transmit(way[0], frames) + delay
+        at = self._transmit(way[0], connection, frames) + delay
         if is_reply:
             at = connection.reply_at = max(self._noticed_at(link.source, at), connection.reply_at)
 
@@ -190,15 +190,18 @@ class Network:
 
         self._at(at, arrives)
 
-    def _transmit(self, sender: str, frames: Frames) -> float:
-        """Return when the last byte of a message has left. All links of a process share one queue."""
+    def _transmit(self, sender: str, connection: _Connection, frames: Frames) -> float:
+        """Return when the last byte of a message has left. Busy connections of a process share its bandwidth."""
+        now = self._clock()
         if sender not in self.bandwidth:
-            return self._clock()
+            return now
         size = sum(map(len, frames))
         self.sent_sizes[sender] += size
-        begins = max(self._busy_until.get(sender, 0.0), self._clock())
-        self._busy_until[sender] = begins + size / self.bandwidth[sender]
-        return self._busy_until[sender]
+        busy = self._busy_until[sender] = {key: at for key, at in self._busy_until.get(sender, {}).items() if at > now}
+        begins, seconds = busy.pop(connection.identity, now), size / self.bandwidth[sender]
+        shared = sum(min(max(at - begins, 0.0), seconds) for at in busy.values())
+        busy[connection.identity] = begins + seconds + shared
+        return busy[connection.identity]
 
     def _noticed_at(self, receiver: str, at: float) -> float:
         """Return when a message is noticed that arrives at a time."""
@@ -218,7 +221,7 @@ class Network:
         """Make the connections of a process half-open. After so many seconds, if ever, they break."""
         for link in self._links.values():
             connection = link.connection
-            if connection.identity and process_id in (link.host, connection.receiver):
+            if process_id in (link.host, connection.receiver or link.target):
                 connection.is_half_open = True
                 if noticed_after is not None:
                     self._at(self._clock() + noticed_after, partial(self._expire, link, connection))

@@ -1,0 +1,53 @@
+"""``zmqraft bootstrap``, and what ``zmqraft doctor`` says about peers without data."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from support.command import run_command
+from support.local_cluster import wait_for
+from support.process_cluster import ProcessCluster
+from zmqraft.protocol import new_request_id
+
+
+def advice(cluster: ProcessCluster, problem: str) -> str:
+    findings = map(json.loads, run_command("doctor", "--json", "-c", cluster.config).stdout.splitlines())
+    return " ".join(f"{each['wrong']} {each['remedy']}" for each in findings if each["problem"] == problem)
+
+
+@pytest.mark.parametrize("has_keys", [False, True], ids=["secret", "keys"])
+def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has_keys: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=has_keys)
+        cluster.start("1", "2")
+        wait_for(lambda: cluster.running["1"].has_said("waiting for 3"), "the warning")
+        assert "Start 3" in (text := advice(cluster, "not admitted"))
+        assert "zmqraft bootstrap -c" in text
+        result = run_command("bootstrap", "-c", cluster.config, "--timeout", "60")
+        assert result.returncode == 0, result
+        request_id = new_request_id()
+        index = cluster.client().request_update(request_id, b"sold")
+        cluster.start("3")
+        cluster.wait_until_all_have(index)
+        wait_for(lambda: not advice(cluster, "not admitted"), "the admission of 3")
+
+        cluster.stop()
+        for peer_id in "12":
+            shutil.rmtree(tmp_path / "data" / peer_id)
+        cluster.start()
+        result = run_command("bootstrap", "-c", cluster.config)
+        assert result.returncode == 1
+        assert b"with data on 3" in result.stderr
+        wait_for(lambda: "zmqraft recover" in advice(cluster, "majority without data"), "the remedy")
+
+        cluster.stop("3")
+        assert run_command("recover", "-c", cluster.config, "--yes", "3").returncode == 0
+        cluster.start("3")
+        client = cluster.client()
+        wait_for(lambda: len(client.request_config().peers) == 3, "the promotion of 1 and 2")
+        cluster.check_logs(client.request_update(None, b"later"), {request_id: index})

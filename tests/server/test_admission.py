@@ -1,0 +1,275 @@
+"""Peers that start without data: bootstrap, recovery, joining and promotion. In virtual time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from zmqraft import constants
+from zmqraft.protocol import ABSENT, Protocols
+
+
+def empty_cluster(size: int = 3, **options: Any) -> VirtualCluster:
+    return VirtualCluster(size, is_bootstrapped=False, **options)
+
+
+def running(size: int = 3, **options: Any) -> tuple[VirtualCluster, list[Peer]]:
+    """Return a cluster in which all peers have one update, and its peers, the leader first."""
+    cluster = empty_cluster(size, **options)
+    cluster.start()
+    cluster.commit(b"first")
+    cluster.run(1.0)
+    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer.role != "leader")
+
+
+def restart(peer: Peer, *, wiped: bool = False, listing: str = "") -> None:
+    if peer.engine is not None:
+        peer.cluster.crash(peer.id)
+    if wiped:
+        peer.wipe()
+    peer.configured = list(listing) or peer.configured
+    peer.start()
+
+
+def waits(peer: Peer) -> tuple[str, list[str]] | None:
+    status = peer.running.status(peer.now())["admission"]
+    return status and (status["state"], status["waitingFor"])
+
+
+def data(peer: Peer) -> list[bytes]:
+    return [entry.data for entry in peer.applied if entry.is_state]
+
+
+def ask(peer: Peer, protocol: Any, *values: object) -> Any:
+    """Return the decoded response to a request, or None if there is none."""
+    peer.cluster.request(peer.id, b"\7", protocol.encode_request(protocol.message_type, SECRET, *values))
+    peer.cluster.run(0.0)
+    responses = peer.cluster.client_replies.pop(b"\7", None)
+    return responses and protocol.decode_response(responses[0])
+
+
+class TestBootstrap:
+    def test_it_needs_every_listed_peer_once(self, caplog: pytest.LogCaptureFixture) -> None:
+        cluster = empty_cluster()
+        cluster.start("1", "2")
+        cluster.run(20.0)
+        assert [waits(peer) for peer in cluster.alive] == [("bootstrapping", ["3"])] * 2
+        assert "1 has started without data and is bootstrapping: waiting for 3" in caplog.text
+        cluster.start("3")
+        cluster.commit(b"first")
+        cluster.run(1.0)
+        cluster.crash("1", "2", "3")
+        cluster.start("1", "2")
+        cluster.commit(b"second")
+
+    def test_it_needs_the_same_list_everywhere(self) -> None:
+        cluster = empty_cluster(5)
+        for peer_id in "12":
+            cluster.peers[peer_id].configured = list("123")
+        cluster.start()
+        cluster.run(10.0)
+        assert waits(cluster.peers["1"]) == ("bootstrapping", ["3"])
+        assert waits(cluster.peers["5"]) == ("bootstrapping", ["1", "2"])
+        for peer_id in "12":
+            restart(cluster.peers[peer_id], listing="12345")
+        cluster.commit(b"first")
+
+    def test_a_slow_founder_needs_no_recovery(self) -> None:
+        cluster = empty_cluster()
+        cluster.cut = {("2", "3"), ("3", "2")}
+        cluster.start()
+        cluster.commit(b"first")
+
+    def test_an_old_report_does_not_prove_that_a_peer_is_still_empty(self) -> None:
+        """1 sees 3 empty. Then 2 and 3 commit, 2 loses its disk, and only now 1 sees 2, empty."""
+        cluster = empty_cluster()
+        one, two, three = cluster.peers.values()
+        cluster.start("1", "3")
+        cluster.run(1.0)
+        one.send = lambda actions: None
+        cluster.start("2")
+        cluster.commit(b"sold")
+        cluster.crash("3")
+        restart(two, wiped=True)
+        del one.send
+        cluster.run(10.0)
+        assert not cluster.leaders
+        restart(three)
+        cluster.run_until(lambda: all(data(peer) == [b"sold"] for peer in cluster.alive))
+
+    def test_the_same_list_makes_another_cluster(self) -> None:
+        ids = [{peer.running.cluster_id for peer in running(seed=seed)[1]} for seed in (1, 2)]
+        assert [len(each - {None}) for each in ids] == [1, 1]
+        assert ids[0] != ids[1]
+
+    def test_an_operator_can_leave_out_a_minority_once(self) -> None:
+        cluster = empty_cluster()
+        one, two, three = cluster.peers.values()
+        cluster.start("1")
+        assert "only just started" in ask(one, Protocols.BOOTSTRAP)[1]
+        cluster.run(3.0)
+        assert "no leader can be elected without 2, 3" in ask(one, Protocols.BOOTSTRAP)[1]
+        cluster.start("2")
+        cluster.run(1.0)
+        assert ask(one, Protocols.BOOTSTRAP) == (True, None)
+        cluster.commit(b"first")
+        cluster.start("3")
+        cluster.run_until(lambda: three.role == "follower" and data(three) == [b"first"])
+        assert "already belongs" in ask(one, Protocols.BOOTSTRAP)[1]
+
+        restart(one, wiped=True)
+        restart(two, wiped=True)
+        cluster.crash("3")
+        cluster.run(10.0)
+        assert waits(one) == ("bootstrapping", ["3"])
+        cluster.start("3")
+        cluster.run(1.0)
+        assert "is recovering" in ask(one, Protocols.BOOTSTRAP)[1]
+        cluster.run(10.0)
+        assert not cluster.leaders
+
+
+class TestRecovery:
+    def test_an_acknowledged_write_survives_a_wiped_disk(self) -> None:
+        cluster, (a, b, c) = running()
+        cluster.crash(c.id)
+        cluster.commit(b"sold")
+        cluster.crash(a.id)
+        restart(b, wiped=True)
+        restart(c)
+        cluster.run(10.0)
+        assert not cluster.leaders
+        assert waits(b) == ("recovering", [a.id])
+        assert ask(b, Protocols.REQUEST_VOTE, c.id, 99, 99, 99) is None
+        restart(a)
+        cluster.run_until(lambda: b.role == "follower")
+        cluster.crash(a.id)
+        cluster.commit(b"later")
+        cluster.run_until(lambda: data(b) == data(c) == [b"first", b"sold", b"later"])
+
+    @pytest.mark.parametrize("compacts", [False, True])
+    def test_all_disks_can_be_replaced_one_after_another(self, compacts: bool) -> None:
+        cluster, peers = running()
+        cluster_id = peers[0].running.cluster_id
+        for peer in peers:
+            index = cluster.commit(b"more")
+            cluster.run(0.5)
+            for each in peers if compacts else ():
+                each.compact(index)
+            restart(peer, wiped=True)
+            cluster.run_until(lambda peer=peer: peer.role == "follower", 5.0)
+        assert [data(peer) for peer in peers] == [[b"first", b"more", b"more", b"more"]] * 3
+        assert {peer.running.cluster_id for peer in peers} == {cluster_id}
+
+    def test_it_needs_every_other_member_even_after_a_restart(self) -> None:
+        cluster, (_, wiped, down, *_) = running(5)
+        cluster.crash(down.id)
+        for is_wiped in (True, False):
+            restart(wiped, wiped=is_wiped)
+            cluster.run(5.0)
+            assert data(wiped) == [b"first"]
+            assert waits(wiped) == ("recovering", [down.id])
+        cluster.change(set(cluster.ids) - {down.id})
+        cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_the_vote_of_the_current_term_is_spent(self) -> None:
+        cluster, (leader, wiped, other) = running()
+        restart(wiped, wiped=True)
+        cluster.run_until(lambda: wiped.role == "follower")
+        restart(wiped)
+        assert ask(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
+
+    def test_it_copies_entries_that_are_not_committed_yet(self) -> None:
+        """The leader still counts the acknowledgment of the lost disk."""
+        cluster, (leader, wiped, *others) = running(5, election_timeout_min=5000, election_timeout_max=6000)
+        cluster.cut = {(leader.id, other.id) for other in others}
+        cluster.update(leader.id, b"pending")
+        cluster.run(0.1)
+        restart(wiped, wiped=True)
+        cluster.run(2.0)
+        assert waits(wiped) == ("recovering", [])
+        cluster.heal()
+        cluster.run_until(lambda: wiped.role == "follower")
+        assert data(wiped) == [b"first", b"pending"]
+
+    def test_the_members_are_those_of_the_cluster_and_not_of_the_list(self) -> None:
+        cluster, (_, wiped, _) = running()
+        for is_wiped in (True, False):
+            restart(wiped, wiped=is_wiped, listing="12345")
+            cluster.run_until(lambda: wiped.role == "follower")
+            assert wiped.members == "123"
+
+    def test_no_change_makes_a_quorum_depend_on_a_recovering_member(self) -> None:
+        cluster, (leader, wiped, other) = running()
+        cluster.cut = {(wiped.id, other.id)}
+        restart(wiped, wiped=True)
+        cluster.run(1.0)
+        request_id = cluster.ask_change(leader.id, [leader.id, wiped.id])
+        cluster.run(15.0)
+        assert cluster.change_result(request_id)[0] == constants.CONFIG_BAD
+        cluster.commit(b"still available")
+
+
+class TestGrowth:
+    def test_editing_the_list_grows_a_cluster(self) -> None:
+        cluster, (one,) = running(1)
+        new = [cluster.add(peer_id, "123") for peer_id in "23"]
+        cluster.start("2", "3")
+        cluster.run(5.0)
+        assert [(peer.role, peer.members, data(peer)) for peer in new] == [("client", "1", [b"first"])] * 2
+        restart(one, listing="123")
+        cluster.run_until(lambda: all(peer.members == "123" for peer in cluster.alive))
+        cluster.crash("1")
+        cluster.commit(b"second")
+        assert data(cluster.leader()) == [b"first", b"second"]
+
+    def test_a_list_neither_removes_members_nor_adds_absent_peers(self) -> None:
+        cluster, peers = running()
+        for peer in peers:
+            restart(peer, listing=f"{peer.id}45")
+        cluster.run(20.0)
+        assert cluster.leader().members == "123"
+
+    def test_a_removed_peer_stays_out_until_an_operator_adds_it(self) -> None:
+        """In the end, no log has the removal, and no disk is left that has seen it."""
+        cluster, (*members, removed) = running(4)
+        cluster.change(peer.id for peer in members)
+        index = cluster.commit(b"second")
+        cluster.run(1.0)
+        cluster.crash(removed.id)
+        for peer in members:
+            peer.compact(index)
+        for peer in members:
+            restart(peer, wiped=True)
+            cluster.run_until(lambda peer=peer: peer.role == "follower")
+        restart(removed, wiped=True)
+        cluster.run(20.0)
+        assert (removed.role, data(removed)) == ("client", [b"first", b"second"])
+        assert not cluster.leader().running.learners(cluster.now)
+        cluster.change("1234")
+        cluster.run_until(lambda: removed.role == "follower")
+
+    def test_a_new_peer_joins_while_a_member_is_dead(self) -> None:
+        """The change is requested before the new peer runs, and a quorum will need that peer."""
+        cluster, (leader, _, dead) = running()
+        cluster.crash(dead.id)
+        cluster.add("4", "123")
+        request_id = cluster.ask_change(leader.id, "1234")
+        cluster.run(4.0)
+        assert cluster.change_result(request_id) == (constants.CONFIG_ACCEPTED, ABSENT)
+        cluster.commit(b"still available")
+        cluster.start("4")
+        cluster.run_until(lambda: cluster.changed(request_id))
+
+    def test_a_truncated_change_does_not_fall_back_to_an_edited_list(self) -> None:
+        cluster, (leader, *others) = running()
+        cluster.partition(peer.id for peer in others)
+        cluster.ask_change(leader.id, [leader.id, others[0].id])
+        cluster.run(2.0)
+        assert " " in leader.members
+        restart(leader, listing="12345")
+        cluster.heal()
+        cluster.run(5.0)
+        assert leader.members == "123"

@@ -1,0 +1,140 @@
+"""Clusters with default settings on slow, long, half-open and misrouted links, in the simulator."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from zmqraft.api import StateMachineBase
+from zmqraft.testing.simulator import SimulatedClient, SimulatedCluster
+from zmqraft.testing.simulator.peer import SimulatedPeer
+
+
+class Blob(StateMachineBase):
+    """Keeps the largest entry."""
+
+    data = b""
+
+    def apply_entries(self, entries, term):
+        self.data = max(self.data, *(entry.data for entry in entries), key=len)
+
+    def snapshot(self):
+        return [self.data]
+
+    def restore(self, snapshot):
+        self.data = snapshot.read(0, snapshot.size)
+
+
+class Cluster(SimulatedCluster):
+    def __init__(self, size: int = 3, seed: int = 1, *, round_trip: float = 0.001) -> None:
+        super().__init__(size, seed, machine=Blob)
+        self.network.delay_min, self.network.delay_max = round_trip / 2, round_trip / 2 * 1.05
+        self.size = 1
+        self.client = SimulatedClient(self, "c", Random(seed), timeout_s=1.0, command=lambda _: b"x" * self.size)
+        self.client.stop()
+        self.start()
+        self.write()
+
+    def write(self, size: int = 1, timeout: float = 20.0) -> None:
+        self.size = size
+        self.client.update()
+        self.run_until(lambda: self.client.is_idle, timeout, "the write")
+
+    def settle(self) -> list[SimulatedPeer]:
+        """Wait for equal logs. Return the peers, the leader first."""
+        self.run_until(lambda: self.leader() and self.invariants.logs_are_equal(self.ids), 20.0)
+        return sorted(self.alive, key=lambda peer: peer.role != "leader")
+
+    def leader_changes(self) -> list[int]:
+        """Count, for each peer, how often it has lost or found a leader."""
+        return [len(peer.running.counters.leaders) for peer in self.alive]
+
+
+@pytest.mark.parametrize(
+    ("megabits", "size", "round_trip"),
+    [(100, 7_000_000, 0.001), (20, 3_000_000, 0.001), (1, 300_000, 0.001), (100, 7_000_000, 0.15)],
+)
+def test_a_large_entry_crosses_a_slow_link_once(megabits: int, size: int, round_trip: float) -> None:
+    cluster = Cluster(round_trip=round_trip)
+    leader, *_ = cluster.settle()
+    cluster.network.bandwidth = dict.fromkeys(cluster.ids, megabits * 1e6 / 8)
+    before = cluster.leader_changes()
+    cluster.write(size, timeout=1.3 * 2 * size / (megabits * 1e6 / 8) + 30 * round_trip)
+    cluster.settle()
+    assert cluster.leader_changes() == before
+    assert 2 * size < cluster.network.sent_sizes[leader.id] < 2.1 * size
+
+
+@pytest.mark.parametrize("compacts", [False, True], ids=["entry", "snapshot"])
+@pytest.mark.parametrize("is_wiped", [False, True], ids=["restarted", "wiped"])
+def test_a_peer_catches_up_over_a_slow_link(compacts: bool, is_wiped: bool) -> None:
+    cluster, size = Cluster(), 4_000_000
+    leader, behind, _ = cluster.settle()
+    (cluster.wipe if is_wiped else cluster.kill)(behind.id)
+    cluster.write(size)
+    if compacts:
+        compaction = leader.compactor.request(force=True, install=False)
+        leader.wake()
+        cluster.run_until(compaction.done)
+    cluster.network.bandwidth[leader.id] = 1e6
+    cluster.start(behind.id)
+    cluster.settle()
+    cluster.run(2.0)
+    assert (behind.role, len(behind.machine.data)) == ("follower", size)
+    assert len(cluster.invariants.leaders) == 1
+    assert size < cluster.network.sent_sizes[leader.id] < 1.1 * size
+
+
+@pytest.mark.parametrize("round_trip", [0.07, 0.15, 0.4])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_long_link_has_a_stable_leader_and_fails_over(round_trip: float, seed: int) -> None:
+    cluster = Cluster(seed=seed, round_trip=round_trip)
+    leader, *_ = cluster.settle()
+    before = cluster.leader_changes()
+    for _ in range(8):
+        cluster.write(timeout=4 * round_trip)
+        cluster.run(5.0)
+    assert cluster.leader_changes() == before
+    cluster.kill(leader.id)
+    cluster.run_until(cluster.leader, 30 * round_trip)
+    cluster.write()
+
+
+def test_half_open_connections_are_replaced_without_the_kernel() -> None:
+    """Behind a proxy, TCP keepalive notices nothing."""
+    cluster = Cluster()
+    leader, follower, _ = cluster.settle()
+    cluster.network.forget(follower.id, None)
+    cluster.write()
+    cluster.run_until(lambda: follower.log.last_index == leader.log.last_index, 3.0)
+    for peer_id in cluster.ids:
+        cluster.network.forget(peer_id, None)
+    cluster.kill(leader.id)
+    cluster.run_until(cluster.leader, 3.5)
+
+
+def test_one_follower_never_counts_as_two(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Cluster(5)
+    leader, x, y, *rest = cluster.settle()
+    cluster.network.misrouted[leader.id, y.id] = x.id
+    cluster.network.close(leader.id, y.id)  # The leader is not told.
+    cluster.write()
+    cluster.run(1.0)
+    assert leader.running.status(leader.now())["rejections"] == {y.id: {"reason": "wrong peer", "by": x.id}}
+    assert caplog.text.count(f"the address of peer {y.id!r} leads to peer {x.id!r}") == 1
+    cluster.partition([leader.id, x.id], [y.id, *(peer.id for peer in rest)])
+    cluster.write()
+    assert leader.role != "leader"
+    assert leader.running.raft.commit_index < len(cluster.invariants.committed)
+
+
+def test_a_misrouted_link_heals_when_the_name_is_right_again() -> None:
+    cluster = Cluster()
+    leader, x, y = cluster.settle()
+    cluster.network.misrouted[leader.id, y.id] = x.id
+    cluster.network.reset(leader.id, y.id)
+    cluster.write()
+    cluster.run(1.0)
+    cluster.network.misrouted.clear()
+    cluster.run_until(lambda: y.log.last_index == leader.log.last_index, 1.0)
