@@ -7,6 +7,7 @@ either twin through `zmqraft.storage.request_index`.
 
 import os
 import sys
+import time
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -107,14 +108,16 @@ cdef class RequestIndex:
     """Maps request ids (12 bytes) to log indexes, for STATE and CONFIG entries whose id is not all zeros.
 
     An id is forgotten when entries are added whose ids are ``ttl_ms`` younger, and earlier if there are more than
-    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten.
+    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten. Times ahead of ``clock``, which returns seconds
+    since the epoch, do not age other ids.
     """
 
     def __cinit__(self):
         # Not 0, so that the tags wrap around early, in every test, and not only after 2**32 ids.
         self.head = self.tail = TAG_COUNT - 700
 
-    def __init__(self, ttl_ms=None, count_max=None):
+    def __init__(self, ttl_ms=None, count_max=None, clock=None):
+        self.clock = clock or time.time
         self.ttl_ms = checked_limit(ttl_ms, "the time to live of request ids")
         self.count_max = checked_limit(count_max, "the number of request ids")
         # Both are cut to a value that no time and no number of ids comes near.
@@ -187,9 +190,13 @@ cdef class RequestIndex:
         cdef Record *oldest
         cdef uint64_t seconds
         cdef Range recent
+        cdef double now
         if self.ttl == 0 or self.tail - self.head < _RECENT_COUNT:
             return 0
+        now = self.clock()
         recent = self.recent_seconds()
+        if now < recent.earliest:
+            recent.earliest = <uint64_t> max(now, 0.0)
         for count in range(_FORGOTTEN_MAX):
             oldest = self.record(self.head)
             seconds = seconds_of(oldest.request_id)

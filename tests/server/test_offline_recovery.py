@@ -16,6 +16,7 @@ import pytest
 from support.crashes import Crashes, Scenario
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, make_entry, read_all
+from zmqraft.api import SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import ConfigurationError, ZmqRaftError
@@ -357,3 +358,24 @@ def test_a_failure_at_any_call_is_an_error_and_loses_nothing() -> None:
         number += 1
     assert number > 20
     assert start(disk).configuration.urls == dict(ALONE)
+
+
+def test_a_restart_forgets_no_request_id_from_the_future() -> None:
+    now = SimulatedDisk().now_seconds()
+    entries = [LogEntry(n, 1, EntryType.STATE, new_request_id(now + 890 * n), b"x") for n in range(1, 100)]
+    with contextlib.closing(open_log(disk_with(entries))) as log:
+        assert (log.requests_forgotten_until, log.find_request(entries[0].request_id)) == (0, 1)
+
+
+def test_a_snapshot_that_refuses_all_request_ids_is_repaired() -> None:
+    disk = disk_with()
+    index, now = recovered(disk).index, int(disk.now_seconds())
+    with contextlib.closing(open_log(disk)) as log:
+        context = SnapshotContext(ALONE, index, log.packed_requests(index), now + 10**6)
+        log.begin_compaction(snapshot := log.begin_snapshot(index, context)([b"state"]))()
+        log.compact(snapshot)
+    assert disk.kind(dict(recovered(disk).copies)["/data/snap"]) == "file"
+    with contextlib.closing(open_log(disk)) as log:
+        assert log.requests_forgotten_until == now - 1
+        assert (log.snapshot.context.request_ids, b"".join(log.snapshot.chunks())) == (context.request_ids, b"state")
+    assert not recovered(disk).is_new

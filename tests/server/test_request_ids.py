@@ -9,6 +9,7 @@ import pytest
 from support.virtual_cluster import VirtualCluster
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT
 from zmqraft.protocol import new_request_id
+from zmqraft.server.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
 
 HOUR = 3600.0
@@ -199,7 +200,7 @@ def test_more_updates_than_ids_that_may_be_remembered(caplog: pytest.LogCaptureF
     """Most new updates and all membership changes used to be refused in this case."""
     cluster = VirtualCluster(3)
     for peer in cluster.peers.values():
-        peer.log = MemoryLog(request_id_cache_max=100)
+        peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)
     cluster.start()
     first = cluster.update(cluster.leader().id, b"data")
     for _ in range(400):
@@ -238,3 +239,29 @@ def test_the_log_says_which_clock_is_wrong(
     (record,) = [record for record in caplog.records if "refused an update" in record.getMessage()]
     assert record.levelno == logging.WARNING
     assert reason in record.getMessage()
+
+
+def test_a_writer_cannot_ratchet_the_window(cluster: VirtualCluster) -> None:
+    first = cluster.update(cluster.leader().id, b"data")
+    accepted = [step for step in range(1, 80) if repeat(cluster, new_request_id(cluster.wall + 890 * step))]
+    go_on(cluster)
+    assert accepted == [1]
+    assert repeat(cluster, first) == 2
+
+
+def test_a_flood_of_future_ids_refuses_nobody() -> None:
+    cluster = VirtualCluster(3)
+    for peer in cluster.peers.values():
+        peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)
+    cluster.start()
+    leader = cluster.leader()
+    flood = [new_request_id(cluster.wall + ahead) for ahead in (720, 840) for _ in range(200)]
+    for request_id in flood:
+        cluster.update(leader.id, b"data", request_id)
+    cluster.run(0.5)
+    go_on(cluster)
+    assert repeat(cluster, flood[0]) == 2
+    # Neither does a peer that joins now.
+    forgotten_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
+    assert forgotten_until <= cluster.wall
+    assert all(request_id in listed for request_id in flood)

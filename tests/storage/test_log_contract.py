@@ -162,6 +162,7 @@ def test_too_many_request_ids_shrink_the_window_also_after_opening_anew() -> Non
         FileLog.open("/data/log", "/data/snap", fs=disk, request_id_cache_max=5),
         MemoryLog(request_id_cache_max=5),
     ]
+    disk.wall_seconds += 100
     entries = [make_entry(index) for index in range(1, 101)]
     for log in logs:
         log.append(batch_of(*entries[:60]))

@@ -105,7 +105,7 @@ class Peer(SimulatedPeer):
 
     def wipe(self) -> None:
         """Give a stopped peer an empty disk."""
-        self.log, self.persistence = MemoryLog(), MemoryPersistence()
+        self.log, self.persistence = MemoryLog(clock=self.wall_seconds), MemoryPersistence()
 
     def _open(self) -> None:
         """The log and the state file are there."""

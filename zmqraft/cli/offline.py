@@ -73,6 +73,8 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
     the one with the highest last term in its log. If these are equal, choose the longest log. Never start the other
     peers with their old data again. Once this peer runs, it adds the listed peers that start with empty directories.
 
+    This also repairs a snapshot that refuses all request ids because it was taken while the clocks were ahead.
+
     This copies every file before changing it, and prints the paths of the copies.
     """
     recovery = recover_offline(settings, parse_peers(peers) if peers else None, lambda plan: _agrees(plan, yes))
@@ -125,6 +127,11 @@ def _warning(plan: RecoveryPlan) -> str:
     ]
     if plan.peer_id not in plan.before:
         lines.append(f" - {plan.peer_id!r} is not a member, so its log may be far behind.")
+    if plan.future_snapshots:
+        lines.append(
+            " - The snapshot refuses request ids up to a time in the future. That limit is reset to the present, so "
+            "check this machine's clock. Old updates with later ids could be applied twice if they are retried."
+        )
     lines.append("The new members:")
     return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.after.peers)])
 

@@ -117,6 +117,8 @@ class ClientRequests:
         self._explain_at = self._check_window_at = -math.inf
         # The latest times in the ids of the log, while this peer leads: at most one for each turn.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
+        # The latest plausible time, as an offset from the monotonic clock, and the term for which that holds.
+        self._ceiling_offset, self._ceiling_term = 0.0, -1
         # When to tell clients that their update is accepted: (time, first index, last index), in ascending order.
         self._accept: deque[tuple[float, int, int]] = deque()
         #: Why this leader takes no new updates at the moment, for clients to report. None if it takes them.
@@ -315,7 +317,12 @@ class ClientRequests:
         """Log which clock is wrong, or that the id is too old. The protocol has no room for that in the reply."""
         seconds, index = request_id_seconds(request_id), self._log.request_index
         newest = index.newest_seconds
-        if seconds <= index.forgotten_until:
+        if max(seconds, self._clock.latest) <= index.forgotten_until:
+            reason = (
+                f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, which is in the future. Correct the "
+                "clocks and restart the peers. If that does not help, see `zmqraft recover --help`."
+            )
+        elif seconds <= index.forgotten_until:
             reason = (
                 f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, so the update might be applied twice."
             )
@@ -343,6 +350,9 @@ class ClientRequests:
         An id that is later than all forgotten ones, and is not remembered, is certainly new. The rest of the window
         keeps out ids whose time is far off. It spans the time of the clock and those of the last ids in the log, so
         that a wrong clock refuses nobody. One id is not enough: it may come from this machine, with the same clock.
+
+        Within a term, the log's time advances no faster than real time. Otherwise, each id could extend the window for
+        the next one.
         """
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None:
@@ -354,6 +364,11 @@ class ClientRequests:
             if not times or times[-1] != newest:
                 times.append(newest)
             earliest, latest = min(earliest, *times), max(latest, *times)
+        now = self._clock.now
+        if self._ceiling_term != self._raft.current_term:
+            self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
+        self._ceiling_offset = max(self._ceiling_offset, self._clock.latest - now)
+        latest = min(latest, now + self._ceiling_offset)
         return max(earliest - (ttl / 1000 - margin), index.forgotten_until), latest + margin
 
     def _check_window(self, now: float) -> None:

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 
 from zmqraft.api import SnapshotContext, StateMachineBase
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import ConfigurationError, StorageError
+from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
 from zmqraft.server.builder import open_log, open_persistence
@@ -33,9 +33,10 @@ from zmqraft.server.recovery import recover_configurations
 from zmqraft.server.settings import DataSettings, Settings
 from zmqraft.server.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.server.survey import AdmissionRecord
-from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, StatePersistence, lock_directory
+from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.failure import describe
 from zmqraft.storage.log_directory import LogDirectory
+from zmqraft.storage.log_snapshots import NEXT_SUFFIX
 from zmqraft.storage.rotation import keep_copy
 from zmqraft.storage.shadow import ShadowFileSystem
 
@@ -250,11 +251,13 @@ class RecoveryPlan:
     term: int
     #: The paths of the files that change.
     files: tuple[str, ...] = ()
+    #: The paths of snapshots that refuse request ids up to a time in the future. They are reset to the present.
+    future_snapshots: tuple[str, ...] = ()
 
     @property
     def is_new(self) -> bool:
         """Whether there is anything to do."""
-        return self.before.is_joint or self.before.urls != self.after.urls
+        return self.before.is_joint or self.before.urls != self.after.urls or bool(self.future_snapshots)
 
 
 @dataclass(frozen=True)
@@ -277,7 +280,7 @@ def recover_offline(
 ) -> Recovery | None:
     """Make ``peers`` the members in the log of a peer, if ``confirm`` agrees to the plan.
 
-    ``peers`` are pairs of id and url, by default only this peer. If these are the members already, ``confirm`` is not
+    ``peers`` are pairs of id and url, by default only this peer. If there is nothing to change, ``confirm`` is not
     called. If it disagrees, nothing changes, and the result is None. Every file is copied before it changes.
 
     Raises ConfigurationError if the data directory is in use or has no log, or if the list of peers makes no sense.
@@ -313,6 +316,7 @@ def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: Fi
                 last_term=log.last_term,
                 committed=min(max(_stored_last_applied(settings.data, shadow), log.snapshot.index), log.last_index),
                 term=max(state.current_term, log.last_term) + _TERM_MARGIN,
+                future_snapshots=_future_snapshots(settings.data, fs),
             )
     except StorageError as error:
         if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EROFS:
@@ -322,7 +326,21 @@ def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: Fi
             ) from error
         raise
     changed = [path for path in shadow.changed if fs.kind(path) == "file"]
-    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed])))
+    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.future_snapshots])))
+
+
+def _future_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
+    """Return the paths of the snapshots that would refuse new request ids, because clocks were ahead."""
+    found = []
+    for path in (str(data.snapshot_path), f"{data.snapshot_path}{NEXT_SUFFIX}"):
+        # Opening the log has checked the current snapshot, and a peer discards a pending one that is damaged.
+        with (
+            contextlib.suppress(FileNotFoundError, CorruptionError),
+            contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
+        ):
+            if snapshot.requests_forgotten_until > fs.now_seconds() + 1:
+                found.append(path)
+    return tuple(found)
 
 
 def _new_configuration(
@@ -356,6 +374,10 @@ def _carry_out(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recove
     After a crash in between, the next start adapts the state file to the log.
     """
     copies = tuple((path, _keep_copy(settings, path, fs)) for path in plan.files)
+    for path in plan.future_snapshots:
+        with contextlib.closing(SnapshotFile.open(path, fs=fs)) as old:
+            context = replace(old.context, requests_forgotten_until=int(fs.now_seconds()) - 1)
+            SnapshotFile.create(path, old.index, old.term, old.chunks(), fs=fs, context=context).close()
     peers, request_id = plan.after.to_value(), new_request_id(fs.now_seconds())
     with (
         contextlib.closing(open_persistence(settings, fs=fs)) as state,

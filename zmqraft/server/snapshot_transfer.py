@@ -29,12 +29,13 @@ def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, byt
     """Return what a snapshot of the entry at ``index`` says about request ids.
 
     The result is `SnapshotContext.requests_forgotten_until` and `SnapshotContext.request_ids`. If ``in_full`` is not
-    set, the snapshot counts the ids as forgotten instead of listing them, which takes no room.
+    set, the snapshot counts the ids as forgotten instead of listing them, which takes no room. Ids from the
+    future are always listed, or the receiver would refuse every update until then.
     """
     requests = log.request_index
     if in_full:
         return requests.forgotten_until, requests.packed(index)
-    forgotten_until = max(requests.forgotten_until, requests.latest_seconds(index))
+    forgotten_until = max(requests.forgotten_until, min(requests.latest_seconds(index), int(requests.clock())))
     return forgotten_until, requests.packed(index, forgotten_until)
 
 

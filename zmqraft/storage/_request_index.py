@@ -2,7 +2,10 @@
 
 No update is applied twice because of one invariant: every id that was ever added is either remembered, or its seconds
 are at or below `RequestIndex.forgotten_until`, which never goes back. A leader takes an unknown id only if its seconds
-are above that. Ids are forgotten as entries are added, by the times in the ids alone, so no clock can break this.
+are above that. No clock can break this.
+
+Ids are forgotten as entries are added, once they are old by both the newest ids and the local clock. So neither a
+writer nor a wrong clock alone can move `forgotten_until` into the future, where it would refuse every update.
 
 An id costs about 170 bytes here, and at most 64 in the compiled twin.
 """
@@ -10,7 +13,9 @@ An id costs about 170 bytes here, and at most 64 in the compiled twin.
 from __future__ import annotations
 
 import sys
+import time
 from collections import deque
+from collections.abc import Callable
 from itertools import islice, takewhile
 from operator import index as to_index
 from typing import Final, final
@@ -49,12 +54,16 @@ class RequestIndex:
     """Maps request ids (12 bytes) to log indexes, for STATE and CONFIG entries whose id is not all zeros.
 
     An id is forgotten when entries are added whose ids are ``ttl_ms`` younger, and earlier if there are more than
-    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten.
+    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten. Times ahead of ``clock``, which returns seconds
+    since the epoch, do not age other ids.
     """
 
-    __slots__ = ("_ahead", "_forgotten_until", "_indexes", "_order", "_ttl", "count_max", "ttl_ms")
+    __slots__ = ("_ahead", "_forgotten_until", "_indexes", "_order", "_ttl", "clock", "count_max", "ttl_ms")
 
-    def __init__(self, ttl_ms: int | None = None, count_max: int | None = None) -> None:
+    def __init__(
+        self, ttl_ms: int | None = None, count_max: int | None = None, clock: Callable[[], float] | None = None
+    ) -> None:
+        self.clock = clock or time.time
         self.ttl_ms = _checked_limit(ttl_ms, "the time to live of request ids")
         self.count_max = _checked_limit(count_max, "the number of request ids")
         # In whole seconds, rounded up, like the times in the ids.
@@ -122,6 +131,7 @@ class RequestIndex:
         if self._ttl is None or len(order) < _RECENT_COUNT:
             return
         earliest, latest = self._recent_seconds()
+        earliest = min(earliest, int(self.clock()))
         for _ in range(_FORGOTTEN_MAX):
             oldest = order[0]
             seconds = request_id_seconds(oldest)

@@ -178,7 +178,7 @@ class FileLog(IndexedLog):
                 directory.check_exists()
             snapshot = snapshots.open()
             stack.callback(snapshot.close)
-            requests = RequestIndex(request_id_ttl, request_id_cache_max)
+            requests = RequestIndex(request_id_ttl, request_id_cache_max, fs.now_seconds)
             contents = open_log(directory, directory.index_files(), snapshot, capacity, requests, Findings())
             stack.callback(contents.close)
             if not contents.files:

@@ -333,7 +333,8 @@ def give_way(directory: LogDirectory, contents: LogContents, snapshot: SnapshotB
     what += f" (term {snapshot.term}); the old log is kept under a name with the date"
     findings.repaired(directory.path, what)
     directory.set_aside()
-    behind = LogContents(requests=RequestIndex(contents.requests.ttl_ms, contents.requests.count_max))
+    old = contents.requests
+    behind = LogContents(requests=RequestIndex(old.ttl_ms, old.count_max, old.clock))
     _add_requests(behind, snapshot, snapshot.index)
     return behind
 

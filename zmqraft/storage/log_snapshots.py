@@ -31,7 +31,7 @@ from zmqraft.storage.snapshot_file import SnapshotFile, SnapshotWriter
 
 _log = logging.getLogger(__name__)
 
-_NEXT_SUFFIX: Final = ".next"
+NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"
 #: How many bytes of a received snapshot are synced at once. The same thread syncs the log, so nobody waits for this.
 _RECEIVED_SYNC_SIZE: Final = 1 << 20
@@ -70,7 +70,7 @@ class LogSnapshots:
 
     def begin(self, index: int, term: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
         """Implement `LogBase.begin_snapshot`."""
-        path = self._path + _NEXT_SUFFIX
+        path = self._path + NEXT_SUFFIX
         return lambda chunks: SnapshotFile.create(path, index, term, chunks, fs=self._fs, context=context, kept_max=0)
 
     def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
@@ -92,7 +92,7 @@ class LogSnapshots:
 
     def find_waiting(self) -> SnapshotBase | None:
         """Implement `LogBase.find_snapshot`."""
-        fs, path = self._fs, self._path + _NEXT_SUFFIX
+        fs, path = self._fs, self._path + NEXT_SUFFIX
         if fs.kind(path + TEMPORARY_SUFFIX) is not None:
             self._remove_useless(path + TEMPORARY_SUFFIX, "it is incomplete")
         try:

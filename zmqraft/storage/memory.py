@@ -81,10 +81,11 @@ class MemoryLog(IndexedLog):
         snapshot: SnapshotBase | None = None,
         request_id_ttl: int | None = REQUEST_ID_TTL_MS,
         request_id_cache_max: int | None = REQUEST_ID_CACHE_MAX,
+        clock: Callable[[], float] | None = None,
     ) -> None:
-        """Make an empty log behind ``snapshot``. The other arguments are as in `FileLog.open`."""
+        """Make an empty log behind ``snapshot``. ``clock`` is as in `RequestIndex`, the rest as in `FileLog.open`."""
         snapshot = snapshot or MemorySnapshot()
-        requests = RequestIndex(request_id_ttl, request_id_cache_max)
+        requests = RequestIndex(request_id_ttl, request_id_cache_max, clock)
         requests.refuse_until(snapshot.context.requests_forgotten_until)
         requests.add_packed(snapshot.context.request_ids, snapshot.index)
         super().__init__("the log in memory", LogIndexes(requests), snapshot, snapshot.index)
@@ -192,7 +193,12 @@ class MemoryLog(IndexedLog):
     def _empty(self, snapshot: SnapshotBase) -> MemoryLog:
         """Return a log with the same settings, but without entries."""
         requests = self.request_index
-        return MemoryLog(snapshot=snapshot, request_id_ttl=requests.ttl_ms, request_id_cache_max=requests.count_max)
+        return MemoryLog(
+            snapshot=snapshot,
+            request_id_ttl=requests.ttl_ms,
+            request_id_cache_max=requests.count_max,
+            clock=requests.clock,
+        )
 
     def close(self) -> None:
         pass
@@ -202,7 +208,9 @@ class MemoryLog(IndexedLog):
         self.fail(StorageFailedError("the log has crashed"))
         log = self._empty(self._durable_snapshot)
         # Ids below the snapshot are kept, as they are in files.
-        log._indexes.requests = RequestIndex(self.request_index.ttl_ms, self.request_index.count_max)
+        log._indexes.requests = RequestIndex(
+            self.request_index.ttl_ms, self.request_index.count_max, self.request_index.clock
+        )
         log.request_index.refuse_until(self.request_index.forgotten_until)
         log.request_index.add_packed(self.request_index.packed(log.last_index), log.last_index)
         frames = self._durable_frames[log.last_index - self._snapshot.index :]

@@ -52,7 +52,9 @@ def forget_requests(log: LogBase, before_seconds: int) -> None:
         raise ValueError("this log never forgets a request id")
     later = before_seconds + -(-index.ttl_ms // 1000)
     entries = [LogEntry(last + n, 1, EntryType.STATE, request_id_at(later, last + n), b"later") for n in range(1, 33)]
+    clock, index.clock = index.clock, lambda: later
     index.add(batch_of(*entries))
+    index.clock = clock
     index.truncate_after(last)
 
 
