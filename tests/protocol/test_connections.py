@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -125,7 +126,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     dealer.connect(f"tcp://127.0.0.1:{{port}}")
     dealer.send(bytes(connections._HARMLESS_SIZE))
     router.recv_multipart()
-    connections._listeners.append(connections._Listener(port, closed := Counter(), 1000, lambda: None))
+    connections._listeners.append(connections._Listener("127.0.0.1", port, closed := Counter(), 1000, lambda: None))
     looks, connections._WATCH_INTERVAL = iter([False, True]), 0
     connections._watch_memory(SimpleNamespace(is_set=lambda: next(looks)))
     print(closed)
@@ -237,3 +238,29 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         tmp_path,
     )
     assert done.stdout == "Counter()\n", done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+def test_sockets_of_the_application_are_left_alone(tmp_path: Path) -> None:
+    """Even those with the peer's port number are not made non-blocking, disconnected, or closed in a child process."""
+    done = run_python(
+        f"""{_BEGIN}
+with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+    port = router.bind_to_random_port("tcp://127.0.0.1")
+    server = socket.create_server(("127.0.0.2", port))
+    client = socket.create_connection(server.getsockname())
+    udp = socket.socket(type=socket.SOCK_DGRAM)
+    udp.bind(("127.0.0.1", port))
+    udp.connect(("127.0.0.1", 9))
+    own = [server, client, server.accept()[0], udp, *socket.socketpair()]
+    socket.setdefaulttimeout(0.1)
+    with accepting(router, closed := Counter()):
+        for each in own:
+            cut(each.fileno(), "cut")
+        if os.fork() == 0:
+            os._exit(sum(not os.path.exists(f"/dev/fd/{{each.fileno()}}") for each in own))
+        print(all(os.get_blocking(each.fileno()) for each in own), closed, os.wait()[1])
+""",
+        tmp_path,
+    )
+    assert done.stdout == "True Counter() 0\n", done.stderr

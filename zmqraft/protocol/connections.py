@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import functools
 import math
 import os
 import random
@@ -81,10 +82,15 @@ _Result = TypeVar("_Result")
 class _Listener:
     """A port on which a socket accepts connections, and the number of those that a limit has closed, by reason."""
 
+    host: str
     port: int
     closed: Counter[str]
     frame_size_max: int
     on_growth: Callable[[], None]
+
+    def covers(self, host: str, port: int) -> bool:
+        """Return whether a local TCP address is this listener's. The application may use the port on another one."""
+        return port == self.port and self.host in (host.partition("%")[0], "::" if ":" in host else "0.0.0.0")
 
 
 @dataclass
@@ -104,6 +110,8 @@ _trusted: dict[int, _Client] = {}
 #: Ends the thread that watches the memory while there are listeners.
 _unwatched = threading.Event()
 _lock = threading.Lock()
+#: The application may have seeded the global generator.
+_random = random.Random()
 
 
 def check_platform() -> None:
@@ -131,7 +139,8 @@ def accepting(
     endpoint, frame_size_max = listener.getsockopt(zmq.LAST_ENDPOINT), listener.getsockopt(zmq.MAXMSGSIZE)
     assert isinstance(endpoint, bytes)
     assert isinstance(frame_size_max, int)
-    added = _Listener(int(endpoint.rstrip(b"\0").rpartition(b":")[2]), closed, frame_size_max, on_growth)
+    host, _, port = endpoint.rstrip(b"\0").decode().removeprefix("tcp://").rpartition(":")
+    added = _Listener(host.strip("[]").partition("%")[0], int(port), closed, frame_size_max, on_growth)
     with _lock:
         _listeners.append(added)
         if len(_listeners) == 1:
@@ -168,17 +177,9 @@ def _close_inherited() -> None:
     """
     global _lock
     _lock = threading.Lock()  # another thread may have held the old one
-    ports = {listener.port for listener in _listeners}
+    for descriptor in _descriptors() if _listeners else ():
+        _on_owned(descriptor, lambda inherited, _: os.close(inherited.fileno()))
     _listeners.clear()
-    for descriptor in _descriptors() if ports else ():
-        with contextlib.suppress(OSError, IndexError):
-            inherited = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-            try:
-                port = inherited.getsockname()[1]
-            finally:
-                inherited.detach()
-            if port in ports:
-                os.close(descriptor)
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
@@ -206,27 +207,52 @@ def key_of(frame: zmq.Frame) -> str:
         return "?"
 
 
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
+def _has_our_port(descriptor: int) -> bool:
+    """Return whether a descriptor may belong to a listener, without any side effect on it."""
+    # On Linux and macOS, for IPv4 and IPv6, the port is in the third and fourth byte of an address.
+    address = ctypes.create_string_buffer(4)
+    _libc().getsockname(descriptor, address, ctypes.byref(ctypes.c_uint32(len(address))))
+    port = int.from_bytes(address.raw[2:], "big")
+    return any(listener.port == port for listener in _listeners)
+
+
+def _on_owned(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
+    """Call ``act`` with a listening or accepted socket of a peer, and its listener. Return None for anything else."""
+    if not _has_our_port(descriptor):
+        return None
+    with contextlib.suppress(OSError):
+        # After `socket.setdefaulttimeout`, Python makes each socket that it wraps non-blocking, unless the type says
+        # that it already is. With an explicit family and type, it does not ask the system for them.
+        kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+        borrowed = socket.socket(socket.AF_INET6, kind, 0, descriptor)
+        try:
+            address = borrowed.getsockname()
+            if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM and type(address) is tuple:
+                for listener in _listeners:
+                    if listener.covers(str(address[0]), address[1]):
+                        return act(borrowed, listener)
+        finally:
+            borrowed.detach()
+    return None
+
+
 def _on_accepted(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``act`` with an accepted connection and its port, and return the result.
 
     Returns None if the descriptor belongs to something else, or is closed by now.
     """
-    if descriptor < 0:
-        return None
-    with contextlib.suppress(OSError, IndexError):
-        # With an explicit family and type, Python does not ask the system for them. They do not matter here.
-        connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-        try:
-            port = connection.getsockname()[1]
-            for listener in _listeners:
-                if listener.port == port:
-                    # Raises OSError for a listening socket. Shutting that down would make libzmq abort the process.
-                    connection.getpeername()
-                    return act(connection, listener)
-        finally:
-            # libzmq closes the descriptor itself.
-            connection.detach()
-    return None
+
+    def if_connected(connection: socket.socket, listener: _Listener) -> _Result:
+        # Raises OSError for a listening socket. Shutting that down would make libzmq abort the process.
+        connection.getpeername()
+        return act(connection, listener)
+
+    return _on_owned(descriptor, if_connected)
 
 
 def cut(descriptor: int, reason: str = "") -> None:
@@ -234,6 +260,8 @@ def cut(descriptor: int, reason: str = "") -> None:
 
     Does nothing if the descriptor belongs to something else by now.
     """
+    if not _has_our_port(descriptor):
+        return  # Closing a duplicate of a file would release the application's POSIX locks on it.
     try:
         # libzmq closes its own descriptor as soon as the connection ends. Then another one can get the same number.
         duplicate = os.dup(descriptor)
@@ -347,7 +375,7 @@ def cut_stalled() -> None:
 def _sleep_until_used(seconds: float) -> None:
     """Wait until the threads of this process have used so many seconds of processor time together. Needs Linux."""
     duration = (ctypes.c_long * 2)(0, int(seconds * 1e9))
-    if ctypes.CDLL(None).clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, 0, duration, None) != 0:
+    if _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, 0, duration, None) != 0:
         time.sleep(seconds)  # Some sandboxes refuse this clock.
 
 
@@ -392,7 +420,7 @@ def _watch_memory(unwatched: threading.Event) -> None:
                     has_closed = True
             elif has_closed:
                 # The C library keeps what was freed. The next strangers could fill that as well before it shows.
-                if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+                if (trim := getattr(_libc(), "malloc_trim", None)) is not None:
                     trim(0)
                 has_closed = False
             else:
@@ -445,7 +473,7 @@ def limit_connections() -> bool:
         return False
     if len(descriptors) <= _CROWDED_MIN:
         return False
-    looked_at = [*map(int, random.sample(descriptors, min(_LOOKS, len(descriptors))))]
+    looked_at = [*map(int, _random.sample(descriptors, min(_LOOKS, len(descriptors))))]
     silences = {each: silence for each in looked_at if (silence := _on_accepted(each, _silence))}
     # An estimate, because most descriptors may belong to the program around the peer.
     count = len(descriptors) * len(silences) / len(looked_at)

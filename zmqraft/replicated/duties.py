@@ -66,7 +66,7 @@ class Duties:
         self._expire_at = -math.inf
         #: When to ask the others for their clocks again.
         self._ask_at = -math.inf
-        self._compact_factor = random.uniform(*_COMPACT_FACTORS)
+        self._compact_factor = random.SystemRandom().uniform(*_COMPACT_FACTORS)
         self._rebuild_at = -math.inf
         self._rebuild_delay = _REBUILD_DELAY
         #: The last message about missing peers, and since when there has been no leader.
@@ -170,7 +170,7 @@ class Duties:
             await self._write("report", id=replica.id, index=index, digests=digests)
         if node.has_caught_up and node.entries_size > self._compact_factor * max(_COMPACT_BYTES, node.state_size):
             node.entries_size = 0
-            self._compact_factor = random.uniform(*_COMPACT_FACTORS)
+            self._compact_factor = random.SystemRandom().uniform(*_COMPACT_FACTORS)
             node.raft.compact(force=False).add_done_callback(self._compacted)
 
     async def _introduce(self, now: float) -> None:
