@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import shutil
+import socket
 import subprocess
 import threading
 import urllib.error
@@ -13,6 +14,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -27,6 +29,7 @@ from zmqraft.monitor import source as source_module
 from zmqraft.monitor.cluster import Changes, merged
 from zmqraft.monitor.server import serving
 from zmqraft.monitor.source import AnyPeer
+from zmqraft.protocol.connections import connected_hosts
 from zmqraft.server import build_peer
 from zmqraft.server.settings import WebMonitorSettings
 
@@ -194,6 +197,47 @@ def test_the_monitor_of_zmq_raft_finds_the_other_members(tmp_path: Path) -> None
             lines = [response.readline().decode() for _ in range(3)]
         assert lines[:2] == ["retry: 2000\n", "id: 1\n"]
         assert json.loads(lines[2].removeprefix("data: "))["state"] in ("Follower", "Candidate", "Leader")
+
+
+def first_event(url: str, containing: bytes) -> Any:
+    with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+        lines = (response.readline() for _ in range(100))
+        return json.loads(next(line for line in lines if containing in line).removeprefix(b"data:"))
+
+
+def test_viewers_are_limited_and_share_their_sockets(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url, contextlib.ExitStack() as viewers:
+
+        def view() -> Any:
+            try:
+                return viewers.enter_context(urllib.request.urlopen(f"{url}/cluster", timeout=PATIENCE_S))
+            except urllib.error.HTTPError as error:
+                return viewers.enter_context(error)
+
+        responses = [view() for _ in range(40)]
+        assert [response.status for response in responses] == [200] * 32 + [503] * 8
+        assert all(any(b"Leader" in line for line in response) for response in responses[:32])
+        wait_for(lambda: connected_hosts(peer.engine.dropped).total() == 1, "one shared connection")
+        assert get(f"{url}/livez")[0] == 200
+        viewers.close()
+        wait_for(lambda: not connected_hosts(peer.engine.dropped), "no connection without viewers")
+        assert first_event(f"{url}/cluster", b"Leader")
+
+
+def test_idle_connections_are_evicted() -> None:
+    with served(lambda: None) as url, contextlib.ExitStack() as stack:
+        address = ("127.0.0.1", int(url.rpartition(":")[2]))
+        idle = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(130)]
+        assert get(f"{url}/livez")[0] == 200
+        assert idle[0].recv(1) == b""
+
+
+def test_events_contain_no_client_addresses(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
+        peer.update(b"data").result(PATIENCE_S)
+        for path in ("monitor", "cluster"):
+            event = json.dumps(first_event(f"{url}/{path}", b"Leader"))
+            assert not re.search(r"127\.0\.0\.1|exposed|clusterId", event)
 
 
 def promtool(*arguments: str | Path, text: str = "") -> None:

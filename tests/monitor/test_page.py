@@ -52,7 +52,7 @@ def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
         follower = min({"a", "b", "c"} - {leader})
 
         page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
-        page.wait_for(f"{leader} leads", "3 of 3 peers answer", urls[follower], " from 127.0.0.1", "consumer billing")
+        page.wait_for(f"{leader} leads", "3 of 3 peers answer", urls[follower], "connections", "consumer billing")
         take_screenshots(page, "complete")
 
         peers[leader].send_signal(signal.SIGKILL)

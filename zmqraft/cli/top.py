@@ -231,7 +231,8 @@ async def _watching(cluster: ClusterAddress) -> AsyncIterator[AsyncIterator[dict
             await asyncio.gather(*asking, return_exceptions=True)
             return members
 
-        yield await stack.enter_async_context(contextlib.aclosing(watch(find_members, cluster.secret, cluster.keys)))
+        events = watch(find_members, lambda _, url: ZmqRaftPeerClient(url, secret=cluster.secret, keys=cluster.keys))
+        yield await stack.enter_async_context(contextlib.aclosing(events))
 
 
 async def _print(cluster: ClusterAddress) -> int:

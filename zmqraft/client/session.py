@@ -159,6 +159,8 @@ class ClientSession:
         self.last_update_index = 0
         #: The cluster of the first leader that answered. The client never switches to another cluster.
         self.cluster_id: str | None = None
+        #: Urls by peer id that take the place of those that the cluster advertises.
+        self.local_urls: dict[str, str] = {}
         self._reported: set[tuple[tuple[str, str], ...]] = set()
         self.closed = False
         #: Why a peer does not answer, if that is known. Errors about missing replies mention it.
@@ -463,7 +465,7 @@ class ClientSession:
     def learn(self, peers: Sequence[tuple[str, str]]) -> None:
         """Remember the configuration of the leader, pairs of id and url, for later searches."""
         if self.follows_leader:
-            self._peers.learn(peers)
+            self._peers.learn((peer_id, self.local_urls.get(peer_id, url)) for peer_id, url in peers)
 
     def committed(self, request: Request, index: int, now: float) -> None:
         """End a request whose success proves that the leader can commit."""

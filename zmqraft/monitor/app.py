@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from importlib import resources
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
@@ -18,6 +19,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
 from zmqraft.errors import ZmqRaftError
 from zmqraft.monitor.cluster import watch, web_url
@@ -26,6 +28,37 @@ from zmqraft.monitor.source import AnyPeer, Source
 
 __all__ = ["make_app", "monitor"]
 
+logger = logging.getLogger(__name__)
+
+#: The most viewers of each event stream. Each holds a file descriptor of the application.
+_VIEWERS_MAX: Final = 32
+#: A viewer that is this many events behind misses further ones.
+_BACKLOG_MAX: Final = 64
+#: The most concurrent requests for the url of another monitor. Each needs a ZeroMQ socket.
+_LOOKUPS_MAX: Final = 8
+#: The fields of the status that zmq-raft's monitor shows. Any web origin can read them.
+_PUBLIC_FIELDS: Final = {
+    "state",
+    "currentTerm",
+    "votedFor",
+    "lastApplied",
+    "commitIndex",
+    "firstIndex",
+    "lastIndex",
+    "snapshot",
+}
+#: The fields that the dashboard shows. It has no login, so it gets no others.
+_DASHBOARD_FIELDS: Final = _PUBLIC_FIELDS | {
+    "compactionWaitsFor",
+    "consumers",
+    "diskFree",
+    "diskShortage",
+    "followers",
+    "leaderSeconds",
+    "logSize",
+    "syncSeconds",
+    "updatesPending",
+}
 #: The page loads nothing but its own events.
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'"
 
@@ -49,14 +82,14 @@ def make_app(find: Callable[[], AnyPeer | None]) -> Starlette:
     return Starlette(
         routes=[
             Route("/", _page),
-            Route("/cluster", partial(_events, partial(_cluster, source))),
+            Route("/cluster", _EventStream(partial(_cluster, source)), methods=["GET"]),
             Route("/metrics", partial(_metrics, PeerCollector(source))),
             Route("/livez", partial(_check, source.why_not_alive)),
             Route("/readyz", partial(_check, source.why_not_ready)),
             # For the web monitor of zmq-raft.
-            Route("/monitor", partial(_events, partial(_peer_status, source), shared=True)),
+            Route("/monitor", _EventStream(partial(_peer_status, source), cross_origin=True), methods=["GET"]),
             Route("/status", partial(_status, source)),
-            Route("/peer", partial(_peer, source)),
+            Route("/peer", partial(_peer, source, asyncio.Semaphore(_LOOKUPS_MAX))),
         ]
     )
 
@@ -66,31 +99,78 @@ def _page(request: Request) -> Response:
     return Response(page, media_type="text/html", headers={"Content-Security-Policy": _POLICY})
 
 
-async def _events(make: Callable[[], AsyncIterator[str]], request: Request, *, shared: bool = False) -> Response:
-    """Send events. If they are ``shared``, pages of other servers may read them, too."""
-    # Without the second header, nginx would hold the events back.
-    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-    if shared:
-        headers["Access-Control-Allow-Origin"] = "*"
-    return StreamingResponse(make(), media_type="text/event-stream", headers=headers)
+class _EventStream:
+    """An ASGI endpoint for server-sent events. All viewers share one producer, which runs only while there are any."""
+
+    def __init__(self, produce: Callable[[], AsyncIterator[str]], *, cross_origin: bool = False) -> None:
+        self._produce = produce
+        # Without the second header, nginx would hold the events back.
+        self._headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+        if cross_origin:
+            self._headers["Access-Control-Allow-Origin"] = "*"
+        self._viewers: set[asyncio.Queue[str]] = set()
+        self._producer: asyncio.Task[None]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if len(self._viewers) >= _VIEWERS_MAX:
+            text = f"this monitor already has {_VIEWERS_MAX} viewers; retry later, or open that of another peer\n"
+            await PlainTextResponse(text, 503, {"Connection": "close"})(scope, receive, send)
+            return
+        backlog: asyncio.Queue[str] = asyncio.Queue(_BACKLOG_MAX)
+
+        async def events() -> AsyncIterator[str]:
+            yield "retry: 2000\n"
+            while True:
+                yield await backlog.get()
+
+        if not self._viewers:
+            self._producer = asyncio.create_task(self._broadcast())
+        self._viewers.add(backlog)
+        try:
+            response = StreamingResponse(events(), media_type="text/event-stream", headers=self._headers)
+            await response(scope, receive, send)
+        finally:
+            self._viewers.remove(backlog)
+            if not self._viewers:
+                self._producer.cancel()
+
+    async def _broadcast(self) -> None:
+        while True:
+            try:
+                async for event in self._produce():
+                    for backlog in self._viewers:
+                        with contextlib.suppress(asyncio.QueueFull):
+                            backlog.put_nowait(event)
+            except Exception:
+                logger.exception("the monitor cannot poll the cluster; retrying")
+            await asyncio.sleep(1)
 
 
 async def _cluster(source: Source) -> AsyncIterator[str]:
-    """Yield what the live page shows."""
-    async with contextlib.aclosing(
-        watch(partial(run_in_threadpool, source.members), source.secret, source.keys)
-    ) as all:
-        async for event in all:
+    """Yield what the dashboard shows."""
+    async with contextlib.aclosing(watch(partial(run_in_threadpool, source.members), source.connect)) as events:
+        async for event in events:
+            if "status" in event:
+                event["status"] = _for_dashboard(event["status"])
             yield f"data: {json.dumps(event)}\n\n"
+
+
+def _for_dashboard(status: dict[str, Any]) -> dict[str, Any]:
+    """Return a status without client addresses, and without error messages, which may quote application data."""
+    shown = {name: value for name, value in status.items() if name in _DASHBOARD_FIELDS}
+    shown["connections"] = sum(status.get("connections", {}).values())
+    if objects := status.get("objects"):
+        shown["objects"] = {"commands": sum(objects["commands"].values()), "failed": bool(objects["failure"])}
+    return shown
 
 
 async def _peer_status(source: Source) -> AsyncIterator[str]:
     """Yield the status of the peer every second, in the form of zmq-raft's web monitor."""
-    yield "retry: 2000\n"
     while True:
         with contextlib.suppress(ZmqRaftError):
             status = await run_in_threadpool(source.status)
-            yield f"id: {status['id']}\ndata: {json.dumps(status)}\n\n"
+            public = {name: value for name, value in status.items() if name in _PUBLIC_FIELDS}
+            yield f"id: {status['id']}\ndata: {json.dumps(public)}\n\n"
         await asyncio.sleep(1)
 
 
@@ -98,12 +178,14 @@ def _status(source: Source, request: Request) -> Response:
     return JSONResponse({"peers": list(source.members().items())})
 
 
-async def _peer(source: Source, request: Request) -> Response:
+async def _peer(source: Source, lookups: asyncio.Semaphore, request: Request) -> Response:
     if (peer_id := request.query_params.get("id")) is None:
         return PlainTextResponse("the parameter id is missing\n", 400)
     if (url := (await run_in_threadpool(source.members)).get(peer_id)) is None:
         return PlainTextResponse(f"{peer_id} is not a member\n", 404)
-    if (www := await web_url(url, source.secret, source.keys)) is None:
+    async with lookups, source.connect(peer_id, url) as client:
+        www = await web_url(client)
+    if www is None:
         return PlainTextResponse(f"{peer_id} does not answer, or has no web monitor\n", 503)
     return JSONResponse({"id": peer_id, "url": www})
 

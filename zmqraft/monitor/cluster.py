@@ -11,7 +11,6 @@ from zmqraft.asyncio import ZmqRaftPeerClient
 from zmqraft.client.requests import IdleTimeout
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
-from zmqraft.protocol.keys import Keys
 
 __all__ = ["watch", "web_url"]
 
@@ -26,9 +25,9 @@ Changes = Sequence[tuple[str | None, int, float, str]]
 
 
 async def watch(
-    find_members: Callable[[], Awaitable[Mapping[str, str]]], secret: bytes, keys: Keys | str | None
+    find_members: Callable[[], Awaitable[Mapping[str, str]]], connect: Callable[[str, str], ZmqRaftPeerClient]
 ) -> AsyncGenerator[dict[str, Any]]:
-    """Ask all members every second.
+    """Ask all members every second. ``connect`` returns a client for a member's id and url.
 
     First, yield ``{"members": urls by id, "leaders": ...}``; see `merged`. Then yield the answer of each member as soon
     as it comes: its ``id`` and either its ``status`` (see docs/monitoring.md, "Status") or an ``error``.
@@ -40,9 +39,11 @@ async def watch(
             next_round = asyncio.ensure_future(asyncio.sleep(_INTERVAL))
             members = await find_members()
             yield {"members": dict(members), "leaders": merged(changes)}
-            for url in members.values():
+            for url in clients.keys() - members.values():
+                await clients.pop(url).__aexit__()
+            for peer_id, url in members.items():
                 if url not in clients:
-                    clients[url] = await stack.enter_async_context(ZmqRaftPeerClient(url, secret=secret, keys=keys))
+                    clients[url] = await stack.enter_async_context(connect(peer_id, url))
             for answer in asyncio.as_completed([_ask(peer_id, clients[url]) for peer_id, url in members.items()]):
                 event = await answer
                 if leaders := event.get("status", {}).get("leaders"):
@@ -99,10 +100,9 @@ async def _ask(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
     return {"id": peer_id, "status": status}
 
 
-async def web_url(url: str, secret: bytes, keys: Keys | None) -> str | None:
+async def web_url(client: ZmqRaftPeerClient) -> str | None:
     """Return the url of a member's web monitor, or None if it does not tell one."""
-    async with ZmqRaftPeerClient(url, secret=secret, keys=keys, deadline_s=_PATIENCE) as client:
-        try:
-            return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL))[0])
-        except RequestError:
-            return None
+    try:
+        return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL, deadline_s=_PATIENCE))[0])
+    except RequestError:
+        return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import socket
@@ -9,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
@@ -21,6 +23,30 @@ logger = logging.getLogger(__name__)
 
 #: How long the pages that are open at the end get to close their connections, in seconds.
 _CLOSE_TIMEOUT = 1
+#: The most HTTP connections. The peer needs the remaining file descriptors.
+_CONNECTIONS_MAX = 128
+
+
+def _limited_protocol() -> type[asyncio.Protocol]:
+    """Return an HTTP protocol that evicts the oldest connection at the limit, so that health checks still get in.
+
+    uvicorn's own limit would fail them, and never closes a connection that sends nothing.
+    """
+    transports: list[asyncio.Transport] = []
+
+    class Limited(H11Protocol):
+        def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+            super().connection_made(transport)
+            transports.append(transport)
+            if len(transports) > _CONNECTIONS_MAX:
+                transports.pop(0).abort()
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            if self.transport in transports:
+                transports.remove(self.transport)
+            super().connection_lost(exc)
+
+    return Limited
 
 
 @contextlib.contextmanager
@@ -38,6 +64,8 @@ def serving(settings: WebMonitorSettings, find: Callable[[], AnyPeer | None]) ->
     config = uvicorn.Config(
         make_app(find),
         lifespan="off",
+        http=_limited_protocol(),
+        backlog=_CONNECTIONS_MAX,
         ws="none",
         log_config=None,
         log_level="warning",

@@ -22,6 +22,7 @@ from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.node import Link, Node
 from zmqraft.replicated.peer import PeerBase
+from zmqraft.server.local_updates import PrivateContext
 from zmqraft.server.peer import ZmqRaft
 
 __all__ = ["AnyPeer", "Source"]
@@ -75,6 +76,20 @@ class Source:
         node, link = self._parts()
         return node.runner.keys if node is not None else link.settings.keys if isinstance(link, ZmqRaft) else None
 
+    @property
+    def local_urls(self) -> dict[str, str]:
+        """See `Settings.local_urls`."""
+        node, link = self._parts()
+        if isinstance(link, ZmqRaft):
+            return link.settings.local_urls
+        return {} if node is None else dict(node.runner.local_urls)
+
+    def connect(self, peer_id: str, url: str) -> zmqraft.asyncio.ZmqRaftPeerClient:
+        """Return a client of a member. Call this in the event loop."""
+        return zmqraft.asyncio.ZmqRaftPeerClient(
+            self.local_urls.get(peer_id, url), secret=self.secret, keys=self.keys, context=PrivateContext.instance()
+        )
+
     def members(self) -> dict[str, str]:
         """Return the urls of all members by id, and that of this peer even if it is not a member.
 
@@ -110,7 +125,7 @@ class Source:
                 raise RequestTimeoutError("the peer takes no turns: perhaps its disk hangs") from None
         if node is None or link is None:
             raise ClosedError("the peer is not running")
-        if node.is_member and (url := node.peers.get(node.replica.id)) is not None:
+        if node.is_member and (url := (node.peers | self.local_urls).get(node.replica.id)) is not None:
             with contextlib.closing(node.runner.connect(url, node.secret)) as client:
                 frames = client.submit_message(PEER_STATUS, deadline_s=IdleTimeout(_PATIENCE)).result()
             status: dict[str, Any] = Protocols.PEER_STATUS.decode_response(frames)[0]

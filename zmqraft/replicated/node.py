@@ -161,6 +161,7 @@ def embedded(
     )
 
     def connect(node: Node) -> Link:
+        node.runner.local_urls = settings.local_urls  # also if another process is the peer
         peer = build_peer(settings, state_machine=lambda _: Machine(node))
         node.link_urls = peer.settings.link_urls  # the peer may have noticed that the cluster has moved
         return peer

@@ -144,7 +144,7 @@ class Observation:
             # If another process is this peer, it is the nearest one.
             for peer_id, url in sorted(peers, key=lambda peer: peer[0] != node.replica.id):
                 self._fail_overdue()
-                has_answer |= await self._try_peer(peer_id, url)
+                has_answer |= await self._try_peer(peer_id, node.runner.local_urls.get(peer_id, url))
             # The process that is the peer says by itself what is missing.
             if not (has_answer or has_said or node.is_member or self._is_closed):
                 logger.warning("%s: waiting for an answer from %s", node.replica.id, " or ".join(node.peers))

@@ -13,13 +13,14 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
-from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.client.driver import Signal
 from zmqraft.client.io_thread import ThreadSignal
 from zmqraft.client.requests import ClusterInfo
 from zmqraft.client.waiting import run
 from zmqraft.protocol import new_request_id
 from zmqraft.protocol.keys import Keys
+from zmqraft.server.local_updates import PeersClient, PrivateContext
 
 __all__ = ["Connection", "Runner", "Task"]
 
@@ -55,6 +56,8 @@ class Runner(ABC):
     new_request_id = staticmethod(new_request_id)
     #: The keys of this program, if connections are encrypted.
     keys: Keys | None = None
+    #: See `Settings.local_urls`.
+    local_urls: Mapping[str, str] = {}
 
     @abstractmethod
     def run(self, steps: Iterator[None]) -> None:
@@ -84,8 +87,8 @@ class Runner(ABC):
 
     def connect(self, url: str, secret: bytes) -> Connection:
         """Return a client of one peer."""
-        return ZmqRaftPeerClient(url, secret=secret, keys=self.keys)
+        return ZmqRaftPeerClient(url, secret=secret, keys=self.keys, context=PrivateContext.instance())
 
     def connect_to_leader(self, peers: Mapping[str, str], secret: bytes) -> Connection:
         """Return a client of a cluster."""
-        return ZmqRaftClient([*peers.items()], secret=secret, keys=self.keys)
+        return PeersClient(peers.items(), self.local_urls, secret=secret, keys=self.keys)

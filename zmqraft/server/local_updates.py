@@ -12,11 +12,13 @@ import heapq
 import itertools
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+
+import zmq
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.clients import ZmqRaftClient
@@ -26,7 +28,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.server.settings import Settings
 
-__all__ = ["LocalUpdates", "PeersClient"]
+__all__ = ["LocalUpdates", "PeersClient", "PrivateContext"]
 
 
 @dataclass(slots=True, eq=False)
@@ -40,8 +42,22 @@ class _LocalUpdate:
     result: Any = None
 
 
+class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
+    """Its ``instance()`` is for a peer's own clients. The application may exhaust or terminate the global context."""
+
+    _instance = None
+
+
 class PeersClient(ZmqRaftClient):
     """A client that its peer tells who leads and who the members are, because the peer knows that earlier."""
+
+    def __init__(
+        self, peers: Iterable[tuple[str, str]], local_urls: Mapping[str, str] | None = None, **options: Any
+    ) -> None:
+        """``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`."""
+        local_urls = dict(local_urls or {})
+        super().__init__(dict(peers) | local_urls, context=PrivateContext.instance(), **options)
+        self._session.local_urls = local_urls
 
     def stay_with(self, cluster_id: str | None) -> None:
         """Ignore peers of other clusters. Call this before the first request."""
@@ -160,7 +176,8 @@ class LocalUpdates:
 
     def connect(self) -> PeersClient:
         """Return a new client. The simulator replaces this."""
-        client = PeersClient(self.known_peers(), secret=self._settings.secret, keys=self._settings.keys)
+        settings = self._settings
+        client = PeersClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
         client.stay_with(self._cluster_id())
         return client
 

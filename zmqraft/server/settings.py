@@ -406,6 +406,18 @@ class Settings(Section):
         return self.router_bind or (split_key(own.url)[0] if own is not None else "")
 
     @property
+    def local_urls(self) -> dict[str, str]:
+        """The urls by id that clients on this host use instead of the advertised ones: this peer's, if it differs.
+
+        Behind NAT without hairpinning, a host cannot reach its own public address.
+        """
+        if self.router_bind is None:
+            return {}
+        host, _, port = self.router_bind.removeprefix("tcp://").rpartition(":")
+        host = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)
+        return {self.id: with_key(f"tcp://{host}:{port}", self.keys.public if self.keys else "")}
+
+    @property
     def plain_url(self) -> str | None:
         """The url that the ROUTER socket binds for programs without keys, if there are keys."""
         own = self.own_address

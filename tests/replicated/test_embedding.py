@@ -1,0 +1,71 @@
+"""An embedded peer depends neither on its public address nor on what the application does with the process."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from pathlib import Path
+from typing import Any
+
+import pytest
+import zmq
+
+from support.command import PATIENCE_S, free_ports
+from support.local_cluster import key_of_peer, running_cluster, wait_for
+from support.process import run_python
+from zmqraft import KeyValue, Peer
+from zmqraft.monitor.source import Source
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_nobody_listens_at_the_advertised_address(tmp_path: Path, has_keys: bool) -> None:
+    public, bound = free_ports(2)
+    url, stores = f"tcp://127.0.0.1:{public}", [KeyValue(), KeyValue()]
+    options: dict[str, Any] = {"data": tmp_path / "data", "secret": "", "wait": False, "deadline_s": PATIENCE_S}
+    if has_keys:
+        options["keys"] = tmp_path / "keys" / "a"
+        url += f"?key={key_of_peer(options['keys']).public}"
+
+    async def monitored_leader(source: Source) -> str | None:
+        async with source.connect("a", url) as client:
+            return (await client.request_log_info(deadline_s=PATIENCE_S)).leader_id
+
+    active, standby = (Peer("a", {"a": url}, store, bind=f"0.0.0.0:{bound}", **options) for store in stores)
+    with active, standby:
+        wait_for(lambda: active.ready and standby.ready, "both workers")
+        for peer, store in zip((active, standby), stores, strict=True):
+            peer.apply(store.put, "large", bytes(100_000))
+            peer.refresh()
+        assert asyncio.run(monitored_leader(Source(lambda: active))) == "a"
+        assert asyncio.run(monitored_leader(Source(lambda: standby))) == "a"
+
+
+def test_the_global_context_and_random_generator_belong_to_the_application(tmp_path: Path) -> None:
+    done = run_python(
+        f"""
+import random, zmq
+from zmqraft import Peer
+state, context = random.getstate(), zmq.Context.instance()
+with Peer("a", {{"a": "127.0.0.1:{free_ports(1)[0]}"}}, [], data={str(tmp_path)!r}, secret="") as peer:
+    context.term()
+    peer.refresh()
+print(random.getstate() == state)
+""",
+        tmp_path,
+    )
+    assert done.stdout == "True\n", done.stderr
+
+
+def test_a_failure_to_open_a_socket_is_transient(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = []
+
+    def fail(*_: object) -> None:
+        failures.append(True)
+        raise zmq.ZMQError(errno.EMFILE)
+
+    with running_cluster(tmp_path, 1) as (peer,):
+        with monkeypatch.context() as patch:
+            patch.setattr(zmq.Context, "socket", fail)
+            update = peer.update(b"data")
+            wait_for(lambda: failures, "a failure")
+        update.result(PATIENCE_S)
