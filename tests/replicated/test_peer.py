@@ -265,7 +265,7 @@ def test_a_new_peer_does_not_tell_the_time_of_its_own_clock() -> None:
 def test_the_time_of_the_log_is_what_most_clocks_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer that tells the time has a clock that is 10 hours ahead. Later, all machines sleep for 8 hours."""
     monkeypatch.setattr(Duties, "_is_in_charge", property(lambda duties: duties._node.replica.id == "a"))
-    monkeypatch.setattr("zmqraft.replicated.duties._TIME_PATIENCE", PATIENCE_S)
+    monkeypatch.setattr("zmqraft.replicated.duties._PROBE_TIMEOUT", PATIENCE_S)
     monkeypatch.setattr("zmqraft.replicated.duties._CHECK_INTERVAL", 0.1)
     urls, shop, slept_s = addresses(), Shop(), 0.0
     with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads:
@@ -281,7 +281,7 @@ def test_the_time_of_the_log_is_what_most_clocks_say(tmp_path: Path, monkeypatch
         assert ahead_h() == 0
         slept_s = 8 * 3600.0
         wait_for(lambda: ahead_h() == 8, "the time after the sleep")
-        monkeypatch.setattr("zmqraft.replicated.duties._TIME_PATIENCE", 0.1)  # the peers do not end together
+        monkeypatch.setattr("zmqraft.replicated.duties._PROBE_TIMEOUT", 0.1)  # the peers do not end together
 
 
 def test_a_restarted_peer_has_its_state(tmp_path: Path) -> None:

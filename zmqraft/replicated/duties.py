@@ -10,6 +10,7 @@ import contextlib
 import logging
 import math
 import random
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
@@ -38,11 +39,11 @@ _CHECK_PARTS: Final = 64
 _SLEEP_MAX: Final = 0.25
 #: A peer that still waits for others after this many seconds says so.
 _PATIENCE: Final = 1.0
+#: The timeout for connecting to a peer and one RPC, in seconds. With keys, that takes about five round trips.
+_PROBE_TIMEOUT: Final = 1.5
 _WRITE_DEADLINE: Final = 5.0
 #: If its clock and the time of the log differ by more than this, the leader asks the other peers for their clocks.
 _DOUBT_US: Final = 10_000_000
-#: How long to wait for the clock of another peer, in seconds.
-_TIME_PATIENCE: Final = 1.0
 #: How long to wait for a peer whose state may be copied, in seconds. Its program may be busy.
 _SOURCE_PATIENCE: Final = 10.0
 #: How long to wait between attempts to copy the state of another peer, in seconds. The delay doubles after each attempt
@@ -205,7 +206,7 @@ class Duties:
         node, ahead_us = self._node, [0]
         for url in self._others.values():
             with contextlib.suppress(RequestError), contextlib.closing(node.runner.connect(url, node.secret)) as client:
-                time_us, clock_us = await ask(node, client, [AT_ONCE, "time"], _TIME_PATIENCE)
+                time_us, clock_us = await ask(node, client, [AT_ONCE, "time"], _PROBE_TIMEOUT)
                 if time_us and not node.clock.is_set:
                     node.clock.set(time_us, node.now())
                     return
@@ -244,7 +245,7 @@ class Duties:
         known, failed = node.replica.agreement.schemas, 0
         # Peers without objects would not answer, so they come last.
         for peer_id, url in sorted(self._others.items(), key=lambda peer: peer[0] not in known):
-            if not await self._responds(url, _PATIENCE):
+            if await self._unresponsive({peer_id: url}):
                 continue
             try:
                 with contextlib.closing(node.runner.connect(url, node.secret)) as client:
@@ -286,7 +287,7 @@ class Duties:
         if now < self._leaderless_since + _PATIENCE:
             return
         if node.replica.id in node.peers:
-            silent = [peer_id for peer_id, url in self._others.items() if not await self._responds(url, _PATIENCE / 4)]
+            silent = await self._unresponsive(self._others, lambda: node.raft.leader_id is not None)
             if node.is_closed or node.raft.leader_id is not None:
                 return
             text = "waiting for a majority" if 2 * len(silent) > len(self._others) else "waiting for a leader"
@@ -299,13 +300,13 @@ class Duties:
             self._said = text
             logger.warning("%s: %s", node.replica.id, text)
 
-    async def _responds(self, url: str, deadline_s: float) -> bool:
-        runner = self._node.runner
-        if self._node.is_closed:
-            return False
-        try:
-            with contextlib.closing(runner.connect(url, self._node.secret)) as client:
-                await runner.result(client.submit_config(deadline_s=deadline_s))
-        except RequestError:
-            return False
-        return True
+    async def _unresponsive(self, urls: dict[str, str], abort: Callable[[], bool] = lambda: False) -> list[str]:
+        """Probe peers concurrently. Return the ids of those without a response at the timeout, or at ``abort()``."""
+        node, probes = self._node, {}
+        with contextlib.ExitStack() as stack:
+            for peer_id, url in urls.items():
+                client = stack.enter_context(contextlib.closing(node.runner.connect(url, node.secret)))
+                probes[peer_id] = client.submit_config(deadline_s=_PROBE_TIMEOUT)
+            while not (node.is_closed or abort() or all(probe.done() for probe in probes.values())):
+                await node.wake.wait(node.now() + _SLEEP_MAX)
+            return [peer_id for peer_id, probe in probes.items() if not probe.done() or probe.exception()]
