@@ -140,7 +140,7 @@ def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> No
 
         data["path"] = str(tmp_path / "other")
         cluster.restart(odd, data=data, secret="another")
-        wait_for(lambda: odd in cluster.status(leader)["wrongSecrets"], "a vote request")
+        wait_for(lambda: odd in cluster.status(leader)["wrongSecrets"], "a poll")
         assert problems("-c", config) == {"majority at risk": [odd], "wrong secret": [odd]}
 
         data["path"] = str(tmp_path / "third")
@@ -155,24 +155,19 @@ def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> No
         }
 
 
-def test_peers_that_begin_anew_beside_the_one_with_the_data(tmp_path: Path) -> None:
-    """The cluster was restored from the data of one peer. Then others are started under their old ids, without data."""
+def test_a_second_cluster_beside_the_one_with_the_data(tmp_path: Path) -> None:
     urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
-    alone, config = tmp_path / "alone.json", tmp_path / "cluster.json"
-    for path, ids in ((alone, "a"), (config, "abc")):
+    alone, others, config = (tmp_path / f"{name}.json" for name in ("alone", "others", "cluster"))
+    for path, ids in ((alone, "a"), (others, "bc"), (config, "abc")):
         peers = [{"id": peer_id, "url": urls[peer_id]} for peer_id in ids]
         data = {"path": str(tmp_path), "appendIdToPath": True}
         path.write_text(json.dumps({"raft": {"peers": peers, "data": data}}))
     with running_peer(alone, "a"):
         printed("update", "-u", urls["a"], input=b"1\n2\n3\n4\n5\n")
-        with running_peer(config, "b"):
+        with running_peer(others, "b"), running_peer(others, "c"):
+            printed("update", "-u", urls["b"], input=b"1\n")
             found = run_command("doctor", "-c", config).stdout.decode()
-            assert found.startswith("a leads")
-            assert "Stop it, and remove it here: zmqraft config" in found.partition("b belongs to another cluster")[2]
-            with running_peer(config, "c"):
-                found = run_command("doctor", "-c", config).stdout.decode()
-                assert "Its log is longer: 6 entries" in found.partition("a belongs to another cluster")[2]
-                assert "remove it here" not in found
+            assert "Its log is longer: 6 entries" in found.partition("a belongs to another cluster")[2]
 
 
 def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
@@ -284,7 +279,7 @@ def test_keys(tmp_path: Path) -> None:
             (tmp_path / name).mkdir(exist_ok=True)
             (tmp_path / name / "cluster.yaml").write_text(text)
             stack.enter_context(running_peer(tmp_path / name / "cluster.yaml", peer_id))
-        assert problems("-c", config, status=3) == {"no majority": ["b", "c"], "no keys": ["b"], "wrong key": ["c"]}
+        assert problems("-c", config, status=3) == {"not admitted": ["a"], "no keys": ["b"], "wrong key": ["c"]}
         assert problems("-u", urls[0]) == {"keys needed": [f"tcp://{urls[0]}"]}
     (tmp_path / "right/keys/admin").chmod(0o644)
     assert problems("-c", config) == {"exposed files": []}

@@ -371,7 +371,7 @@ def reason_against(change: MemberChange, states: Sequence[MemberState]) -> str:
         if state.leads_others:
             return (
                 f"{state.peer_id!r} at {state.url} leads another cluster; restart it with an empty "
-                "data directory and only the current members as its peers"
+                "data directory and the current members in its list of peers"
             )
     problems = {state.peer_id: state.problem for state in states}
     return _lost_quorum("after the change, too few members would be available", change.after, problems) or _lost_quorum(

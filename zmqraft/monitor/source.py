@@ -167,6 +167,8 @@ class Source:
             return f"the objects cannot be used: {node.failure}"
         if link.leader_id is None:
             return "no leader is known: perhaps fewer than a majority of the members are up"
+        if not link.is_admitted:
+            return "the peer has started without data, and may not vote yet; see zmqraft doctor"
         try:
             link.read_index(deadline_s=_PATIENCE).result(_PATIENCE)
         except NotSupportedError:

@@ -93,6 +93,10 @@ class Duties:
         node = self._node
         while not node.is_closed:
             await node.wake.wait(node.now() + self._sleep_s())
+            if not node.raft.is_admitted:
+                # The peer must not seem ready, or a rolling deployment would go on to replace the next disk.
+                self._leaderless_since = node.now()
+                continue
             try:
                 await self._watch_leader()
                 node.answers.send_states()

@@ -39,6 +39,7 @@ class Observation:
 
     state = "observer"
     error = None
+    is_admitted = True
     takes_proposals = False
 
     def __init__(self, node: Node) -> None:

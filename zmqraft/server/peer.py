@@ -182,6 +182,11 @@ class PeerProperties(ABC):
         return self._running().engine.raft.known_leader_id
 
     @property
+    def is_admitted(self) -> bool:
+        """False while a peer that has started without data may not vote yet. Its `status` says what it waits for."""
+        return self._running().engine.raft.is_admitted
+
+    @property
     def term(self) -> int:
         """The current term."""
         return self._running().engine.raft.current_term

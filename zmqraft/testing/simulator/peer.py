@@ -177,6 +177,10 @@ class PeerLink(Emitter):
         self._cluster.reply(self._peer, [*route, *frames])
 
     @property
+    def is_admitted(self) -> bool:
+        return self._peer.running.raft.is_admitted
+
+    @property
     def takes_proposals(self) -> bool:
         return self.leader_id is None or self._peer.running.takes_own
 
