@@ -245,8 +245,10 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
         hostile.join()
 
 
-def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path) -> None:
+def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """libzmq drops the connection and never opens it again, so the peer has to."""
+    # Until it is admitted, the peer is a learner, whose limit is much higher.
+    monkeypatch.setattr("zmqraft.server.rpc_socket._READING_SIZE_MAX", REPLY_SIZE_MAX)
     settings = cluster_settings(tmp_path, 2)[0]
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other, build_peer(settings):
         other.linger = 0
