@@ -25,6 +25,7 @@ settings.load_profile("default")
 #: These files take longest, so they come first. Otherwise one process would still run them when the others have ended.
 _LONG = (
     "testing/test_mutants.py",
+    "faults/test_networks.py",
     "server/test_membership_processes.py",
     "server/test_hostile_messages.py",
     "server/test_repair_processes.py",

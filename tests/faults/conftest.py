@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.missing import missing_for_loop, missing_for_namespace, missing_for_strace
+from support.namespaces import missing_for_network
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -12,6 +13,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         ("strace", missing_for_strace),
         ("loop_file_system", missing_for_loop),
         ("namespace", missing_for_namespace),
+        ("network", missing_for_network),
     ):
         marked = [item for item in items if item.get_closest_marker(mark)]
         reason = missing() if marked else None

@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import zmqraft
@@ -34,13 +35,15 @@ class Programs:
             source = source.replace(old, new)
         (self.directory / name).write_text(source, encoding="utf-8")
 
-    def start(self, process: str, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
-        """Run Python with some arguments, and call the process by a name."""
+    def start(
+        self, process: str, *arguments: str, prefix: Sequence[str] = (), **environment: str
+    ) -> subprocess.Popen[bytes]:
+        """Run Python with some arguments, and call the process by a name. ``prefix`` is a command that runs it."""
         # In one file, a message could come between a printed line and its end, which `print` writes separately.
         out, err = self._files(process)
         with out.open("ab") as output, err.open("ab") as errors:
             self.processes[process] = subprocess.Popen(
-                [sys.executable, "-u", *arguments],
+                [*prefix, sys.executable, "-u", *arguments],
                 cwd=self.directory,
                 stdin=subprocess.PIPE,
                 stdout=output,

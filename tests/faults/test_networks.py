@@ -1,0 +1,248 @@
+"""Applications with default settings survive what real networks do: DNS, NAT, firewalls, and slow links.
+
+A busy machine can cause an election at any time, so no test fails because of one. The simulator checks the timing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from support.applications import Applications
+from support.command import PATIENCE_S
+from support.local_cluster import wait_for
+from support.namespaces import PORT, Connection, NamespaceNetwork
+
+pytestmark = pytest.mark.network
+
+USERS = ("observer", "client", "subscriber")
+NODES = (*"abc", *USERS)
+#: Far more than the 3 s in which a dead connection must be noticed, and less than TCP needs by itself.
+RECONNECT_S = 20.0
+LARGE_BYTES = 4_000_000
+RATE_KBIT = 40_000
+
+
+@pytest.fixture
+def stack() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def network(stack: contextlib.ExitStack) -> NamespaceNetwork:
+    return NamespaceNetwork(NODES, stack)
+
+
+@pytest.fixture
+def apps(tmp_path: Path, network: NamespaceNetwork, stack: contextlib.ExitStack) -> Applications:
+    return stack.enter_context(contextlib.closing(Applications(tmp_path, network)))
+
+
+# --- names and addresses --------------------------------------------------------------------------------------------
+
+
+def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    network = NamespaceNetwork("abcde", stack)
+    apps = stack.enter_context(contextlib.closing(Applications(tmp_path, network, "abcde")))
+    apps.launch(*"abcde")
+    leader, x, y, *rest = apps.settle()
+    apps.kill(x)
+    apps.kill(y)
+    network.resolver.overrides.update({(node, y): network.address(y) for node in (leader, *rest)})
+    network.swap(x, y)
+    apps.launch(x)
+    leader = next(node for node in apps.settle() if node != x)
+    wait_for(network.resolver.served.total, "a query for the stale record")
+
+    network.resolver.overrides.clear()
+    apps.launch(y)
+    apps.wait([y], "status()")
+    majority = apps.peers.keys() - {leader, x}
+    cut = network.block([way for one in (leader, x) for other in majority for way in ((one, other), (other, one))])
+    assert not apps.put(leader, "minority", timeout_s=2), "two of five peers committed a write"
+    assert apps.put(y, "majority")
+    cut.lift()
+    apps.wait("abcde", "'majority' in kv")
+
+
+def test_a_silent_resolver_does_not_stall_established_connections(
+    network: NamespaceNetwork, apps: Applications
+) -> None:
+    apps.launch(*NODES)
+    *alive, gone = apps.settle()
+    with network.resolver.outage(NODES):
+        apps.kill(gone)
+        wait_for(lambda: any(network.resolver.dropped[node] for node in alive), "a query for the dead peer")
+        # If each write waited for just one query to time out, these would take twice as long as they may.
+        deadline = time.monotonic() + PATIENCE_S
+        for _ in range(10):
+            apps.settle()
+            assert time.monotonic() < deadline
+    apps.launch(gone)
+    apps.settle()
+
+
+def test_a_peer_whose_own_name_is_loopback_is_reachable(network: NamespaceNetwork, apps: Applications) -> None:
+    """Debian and Ubuntu resolve the machine's own name to 127.0.1.1."""
+    network.resolver.overrides.update({(node, node): "127.0.1.1" for node in "abc"})
+    apps.launch(*"abc")
+    apps.settle()
+
+
+def test_names_with_only_an_ipv6_address(network: NamespaceNetwork, apps: Applications) -> None:
+    if not Path("/proc/net/if_inet6").exists():
+        pytest.skip("this kernel has no IPv6")
+    for number, node in enumerate(NODES, 1):
+        network.run(node, "ip", "addr", "add", f"fd77::{number}/64", "dev", "eth0", "nodad")
+        network.resolver.records[node] = f"fd77::{number}"
+    apps.launch(*NODES)
+    apps.settle()
+
+
+def test_a_peer_behind_nat_does_not_need_its_public_address(network: NamespaceNetwork, apps: Applications) -> None:
+    """The port is forwarded only for packets from outside: there is no hairpinning."""
+    rule = f'type nat hook prerouting priority -100; iif "eth0" tcp dport {PORT} redirect to :9000;'
+    for node in "abc":
+        network.run(node, "nft", f"table ip nat {{ chain forwarded {{ {rule} }}; }}")
+    apps.launch(*"abc", bind="0.0.0.0:9000")
+    apps.launch("observer")
+    apps.settle()
+    apps.wait(apps.processes, "peer.refresh() or peer.ready")
+
+
+# --- firewalls that forget connections ------------------------------------------------------------------------------
+
+
+def connections_between(network: NamespaceNetwork, peers: list[str]) -> set[Connection]:
+    """Wait until each peer has connected to each of the others, and return these connections."""
+    ways = set(itertools.permutations(peers, 2))
+    wait_for(lambda: ways <= {(each.source, each.target) for each in network.connections(*peers)}, "all connections")
+    return {each for each in network.connections(*peers) if each.target in peers}
+
+
+def wait_until_closed(network: NamespaceNetwork, dead: set[Connection]) -> None:
+    deadline = time.monotonic() + RECONNECT_S
+    while dead := dead & network.connections(*{each.source for each in dead}):
+        assert time.monotonic() < deadline, f"still open: {dead}"
+        time.sleep(0.2)
+
+
+def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:
+    apps.launch(*"abc")
+    dead = connections_between(network, apps.settle())
+    network.forget(dead)
+    for node in "abc":
+        assert apps.put(node, "after", timeout_s=RECONNECT_S)
+    wait_until_closed(network, dead)
+
+
+def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:
+    apps.launch(*"abc")
+    leader, *followers = apps.settle()
+    dead = connections_between(network, followers)
+    network.forget(dead)
+    wait_until_closed(network, dead)
+    apps.kill(leader)
+    assert apps.put(followers[0], "after", timeout_s=RECONNECT_S)
+
+
+def test_observers_clients_and_subscribers_replace_dead_connections(
+    network: NamespaceNetwork, apps: Applications
+) -> None:
+    apps.launch(*NODES)
+    apps.settle()
+    wait_for(lambda: any(each.target_port != PORT for each in network.connections("subscriber")), "a subscription")
+    dead = network.connections(*USERS)
+    assert {each.source for each in dead} == set(USERS)
+    network.forget(dead)
+    index = apps.put("a", "after")
+    apps.wait(["observer"], "'after' in kv", RECONNECT_S)
+    apps.wait(["subscriber"], f"indexes[-1] >= {index}", RECONNECT_S)
+    wait_until_closed(network, dead)
+    apps.settle()
+
+
+# --- slow links -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
+def test_a_round_trip_of_150_ms(network: NamespaceNetwork, apps: Applications, has_keys: bool) -> None:
+    network.delay(0.15)
+    if has_keys:
+        apps.create_keys()
+    apps.launch(*NODES)
+    leader, *_ = apps.settle()
+    began = time.monotonic()
+    assert apps.put(leader, "delayed")
+    assert time.monotonic() - began >= 0.15
+    apps.kill(leader)
+    apps.settle()
+
+
+def assert_copies(apps: Applications, nodes: list[str], copies: int, transfer: Callable[[], None]) -> None:
+    """Check that some nodes receive a large value about ``copies`` times in total, without an election.
+
+    A stalled machine also causes elections and retransmissions, so one good attempt out of five is enough.
+    """
+    attempts = []
+    for _ in range(5):
+        leader, *_ = apps.settle()
+        term, before = apps.evaluate(leader, "status()['currentTerm']"), apps.network.received_bytes(*nodes)
+        transfer()
+        # These writes queue up behind any duplicates that are still in flight.
+        leader, *_ = apps.settle()
+        elections = apps.evaluate(leader, "status()['currentTerm']") - term
+        received = (apps.network.received_bytes(*nodes) - before) / LARGE_BYTES
+        if not elections and copies <= received < copies + 0.75:
+            return
+        attempts.append(f"{received:.1f} copies and {elections} elections")
+    pytest.fail(f"expected {copies} copies, but saw {', '.join(attempts)}")
+
+
+def put_large(apps: Applications, node: str) -> None:
+    """Write a value that cannot be compressed, and wait until all peers have it."""
+    index = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {PATIENCE_S})")
+    assert index, "the large value was not acknowledged"
+    apps.wait("abc", f"status()['lastApplied'] >= {index}")
+
+
+@pytest.mark.parametrize(("writer", "copies"), [("leader", 2), ("follower", 3), ("client", 3)])
+def test_a_large_write_crosses_each_slow_link_once(
+    network: NamespaceNetwork, apps: Applications, stack: contextlib.ExitStack, writer: str, copies: int
+) -> None:
+    nodes = [*"abc", "client"] if writer == "client" else [*"abc"]
+    for node in nodes:
+        stack.enter_context(network.limited(node, RATE_KBIT))
+    apps.launch(*nodes)
+
+    def write() -> None:
+        leader, follower, _ = apps.settle()
+        put_large(apps, {"leader": leader, "follower": follower, "client": "client"}[writer])
+
+    assert_copies(apps, nodes, copies, write)
+
+
+def test_a_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: Applications) -> None:
+    apps.launch(*"abc", "observer", "subscriber")
+    with network.limited("observer", RATE_KBIT // 8), network.limited("subscriber", RATE_KBIT // 8):
+        assert_copies(apps, ["observer", "subscriber"], 2, lambda: put_large(apps, "a"))
+
+
+def test_a_large_value_reaches_a_wiped_peer_once(network: NamespaceNetwork, apps: Applications) -> None:
+    apps.launch(*"abc")
+    leader, _, node = apps.settle()
+    put_large(apps, leader)
+
+    def recover() -> None:
+        apps.wipe(node)
+        apps.launch(node)
+        apps.wait([node], "'large' in kv")
+
+    with network.limited(node, RATE_KBIT // 4):
+        assert_copies(apps, [node], 1, recover)
