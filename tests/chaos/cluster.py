@@ -8,13 +8,15 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import shutil
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import zmqraft
 from chaos.client import KINDS as CLIENT_KINDS
@@ -24,7 +26,7 @@ from support.command import PATIENCE_S, started_command, started_program, write_
 from support.process_cluster import SECRET, PeerProcess
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
-from zmqraft.protocol import LogEntry
+from zmqraft.protocol import LogEntry, Protocols
 from zmqraft.server import FileLog
 from zmqraft.testing.entries import read_all
 from zmqraft.testing.histories import Operation
@@ -44,10 +46,10 @@ class ChaosError(AssertionError):
     """The cluster has violated a promise, or a condition did not become true in time."""
 
 
-def wait_until(condition: Callable[[], object], until: float, what: str) -> None:
-    """Wait until a condition holds. Raise ChaosError after the time ``until`` of time.monotonic."""
+def wait_until(condition: Callable[[], object], until: float | Callable[[], float], what: str) -> None:
+    """Wait until a condition holds. Raise ChaosError after the time ``until`` of time.monotonic, which may move."""
     while not condition():
-        if time.monotonic() > until:
+        if time.monotonic() > (until() if callable(until) else until):
             raise ChaosError(f"in vain: {what}")
         time.sleep(_POLL_S)
 
@@ -86,21 +88,29 @@ class Cluster:
         #: The peers that may end now because of their disk, with the message that they must log.
         self._may_end: dict[str, str] = {}
         self._said: list[str] = []
+        #: A client for each machine, by its url.
         self._clients: dict[str, ZmqRaftPeerClient] = {}
         self._pool = stack.enter_context(ThreadPoolExecutor(16))
-        self._configs = {}
+        self._index_file_capacity = index_file_capacity
+        self._configs: dict[str, Path] = {}
         for peer_id in [*members, *spares]:
-            own = directory / f"peer-{peer_id}"
-            own.mkdir(exist_ok=True)
-            self._configs[peer_id] = write_config(
-                own,
-                [[member, network.url(member, seen_from=peer_id)] for member in members],
-                secret=SECRET,
-                indexFileCapacity=index_file_capacity,
-                router={"bind": network.url(peer_id)} if peer_id in spares else None,
-            )
-            client = ZmqRaftPeerClient(network.url(peer_id), secret=SECRET)
-            self._clients[peer_id] = stack.enter_context(client)
+            self.configure(peer_id, members)
+            url = network.direct_url(peer_id)
+            self._clients[url] = stack.enter_context(ZmqRaftPeerClient(url, secret=SECRET))
+
+    def configure(self, peer_id: str, listed: Sequence[str]) -> None:
+        """Set the peer list for the next start of a peer."""
+        own = self.directory / f"peer-{peer_id}"
+        own.mkdir(exist_ok=True)
+        written = write_config(
+            own,
+            [[each, self._network.url(each, seen_from=peer_id)] for each in listed],
+            secret=SECRET,
+            indexFileCapacity=self._index_file_capacity,
+            router=None if peer_id in listed else {"bind": self._network.url(peer_id)},
+        )
+        # The peer may be reading its file just now.
+        self._configs[peer_id] = written.replace(own / "peer.json")
 
     @property
     def urls(self) -> list[str]:
@@ -159,6 +169,20 @@ class Cluster:
                 self.process(peer_id)
             return status == -signal.SIGKILL
 
+    @contextlib.contextmanager
+    def down(self, *peer_ids: str) -> Iterator[None]:
+        """Kill peers, and keep other faults from starting any peer during the block."""
+        with self._lock:
+            for peer_id in peer_ids:
+                self.kill(peer_id)
+            yield
+
+    def wipe(self, peer_id: str) -> None:
+        """Kill a member and delete its data. Like a new machine, it gets the current peer list."""
+        with self.down(peer_id):
+            shutil.rmtree(self.data(peer_id))
+            self.configure(peer_id, self.members)
+
     def stop_all(self) -> None:
         """Stop all peers with SIGTERM, and check that they end without an error."""
         with self._lock:
@@ -206,10 +230,42 @@ class Cluster:
 
     # --- what they say ----------------------------------------------------------------------------------------------
 
+    def _client(self, peer_id: str) -> ZmqRaftPeerClient:
+        return self._clients[self._network.direct_url(peer_id)]
+
+    def status(self, peer_id: str) -> dict[str, Any] | None:
+        """Return the status of a peer, or None if it does not respond."""
+        try:
+            (status,) = self._client(peer_id).request(Protocols.PEER_STATUS, deadline_s=_ASK_LONG_S)
+        except RequestError:
+            return None
+        return status if status["id"] == peer_id else None
+
+    def is_admitted(self, peer_id: str) -> bool:
+        status = self.status(peer_id)
+        return status is not None and status["admission"] is None
+
+    def wait_admitted(self, until: float | Callable[[], float]) -> None:
+        """Wait until each member has reported that it is admitted, and that the members are exactly `members`."""
+        pending: dict[str, object] = dict.fromkeys(self.members)
+
+        def have_reported() -> bool:
+            for peer_id in list(pending):
+                status = self.status(peer_id)
+                pending[peer_id] = status and (status["admission"], set(dict(status["peers"])))
+                if pending[peer_id] == (None, set(self.members)):
+                    del pending[peer_id]
+            return not pending
+
+        try:
+            wait_until(have_reported, until, f"the admission of {','.join(self.members)}")
+        except ChaosError as error:
+            raise ChaosError(f"{error}: {pending}") from None
+
     def log_info(self, peer_id: str, timeout_s: float = _ASK_S) -> LogInfo | None:
         """Return the log info of a peer, or None if it does not answer."""
         try:
-            return self._clients[peer_id].request_log_info(deadline_s=timeout_s)
+            return self._client(peer_id).request_log_info(deadline_s=timeout_s)
         except RequestError:
             return None
 

@@ -21,8 +21,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from chaos.cluster import program_environment
-from chaos.network import ISOLATED, missing_for_namespaces
 from chaos.run import INVALID, OK, VIOLATION, Report, kinds_of
+from support.namespaces import ISOLATED, missing_for_network
 
 __all__ = ["BESIDE_S", "Runs", "main"]
 
@@ -41,7 +41,7 @@ class Runs:
     def __init__(self, directory: Path, seconds: float, *, jobs: int = 2, proxies: bool = False) -> None:
         self._directory = directory
         self._seconds = seconds
-        why = "they are asked for" if proxies else missing_for_namespaces()
+        why = "they are asked for" if proxies else missing_for_network()
         self._proxies = why is not None
         #: What this machine does not support, one line each.
         self.missing = [] if why is None else [f"the links are TCP proxies: {why}"]

@@ -21,10 +21,11 @@ from pathlib import Path
 from random import Random
 
 from chaos.cluster import ChaosError, Clients, Cluster, is_stopped, wait_until
-from chaos.network import CLIENTS, Network, Way
+from chaos.network import CLIENTS, Cut, Network
 from chaos.schedule import Fault
 from support.command import started_program
 from support.missing import missing_for_loop, missing_for_strace
+from support.namespaces import Way
 from support.process_cluster import SECRET, PeerProcess
 from zmqraft import RequestExpiredError, RequestTimeoutError, new_request_id
 from zmqraft.client import ZmqRaftClient
@@ -37,12 +38,17 @@ DISK_MIB = 64
 #: How long after its end a fault may take until it has an effect. The faults after it wait.
 _PATIENCE_S = 60.0
 _PAUSE_S = 0.02
-#: How long a partition waits for a message that it can stop.
+#: How long a network fault waits for traffic that it can affect.
 _TRAFFIC_S = 2.0
 #: How far a clock is changed: from a second to more than the time for which request ids are remembered.
 _STEP_S = (1.0, 9 * 3600.0)
 #: How long to wait for a membership change before it is requested again.
 _CHANGE_S = 3.0
+#: The range of limited bandwidths: from far less than the clients need to more than that.
+_RATE_KBIT = (200, 10_000)
+#: A cluster of this size loses a member before its peer list grows.
+_SIZE_MAX = 5
+_NAMESPACE_KINDS = ("swapped addresses", "forgotten connections", "resolver outage", "limited bandwidth")
 _FAKETIME = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 
 
@@ -54,7 +60,9 @@ def missing_for(kind: str, *, namespaces: bool) -> str | None:
         return missing_for_loop() if namespaces else "the disk is mounted in a namespace, and there is none"
     if kind == "clock step":
         return _missing_for_clock()
-    if kind == "change of members" and not namespaces:
+    if kind in _NAMESPACE_KINDS and not namespaces:
+        return "it needs a network namespace for each peer"
+    if kind in ("change of members", "edited peer list") and not namespaces:
         return "members that are told to all have one url, and not one through a proxy of each way"
     return None
 
@@ -250,7 +258,6 @@ class Faults:
         self._say = say
         #: The time by which the current faults must have had an effect.
         self._patience_ends = 0.0
-        self._changing = threading.Lock()
         #: The peer that is being removed.
         self._leaving: str | None = None
         #: Faults that exclude others of the same kind on the same target: (kind, target).
@@ -271,6 +278,12 @@ class Faults:
             "clock step": self._clock_step,
             "change of members": self._change_members,
             "hanging client": self._hang_client,
+            "wiped disk": self._wipe_disk,
+            "edited peer list": self._edit_peer_list,
+            "swapped addresses": self._swap_addresses,
+            "forgotten connections": self._forget_connections,
+            "resolver outage": self._resolver_outage,
+            "limited bandwidth": self._limit_bandwidth,
         }
 
     def bring_about(self, fault: Fault) -> None:
@@ -300,6 +313,10 @@ class Faults:
         finally:
             with self._taking:
                 self._taken.remove((kind, chosen))
+
+    def _exclusive(self, kind: str) -> contextlib.AbstractContextManager[str]:
+        """Wait until the cluster has no other fault of this kind."""
+        return self._one(kind, lambda: [""], Random(0))
 
     def _leader_or_any(self, random: Random, *, members_only: bool = False) -> Callable[[], list[str]]:
         """Return a function that lists candidates: in half of all cases the leader, else all running peers."""
@@ -335,6 +352,11 @@ class Faults:
         _sleep_until(end)
         self._cluster.begin(*killed)
         self._say(f"started {', '.join(killed)}")
+
+    def _restart(self, peer_id: str) -> None:
+        """Kill and start a peer, unless another fault keeps it down."""
+        if self._cluster.kill(peer_id):
+            self._cluster.begin(peer_id)
 
     def _pause(self, fault: Fault, random: Random, end: float) -> None:
         with self._one(fault.kind, self._leader_or_any(random), random) as peer_id:
@@ -374,20 +396,81 @@ class Faults:
     def _partition(self, fault: Fault, random: Random, end: float) -> None:
         while True:
             words, ways = partition(random, self._cluster.members, self._cluster.leader())
-            cut = self._network.block(ways)
-            try:
-                self._say(f"partition, {words}")
-                _sleep_until(end)
-                # Followers say nothing to each other. If a partition only separates followers, draw another one.
-                traffic_ends = time.monotonic() + _TRAFFIC_S
-                while not cut.stopped() and time.monotonic() < traffic_ends:
-                    time.sleep(_PAUSE_S)
-                self._say(f"partition ends, {words}: stopped {cut.stopped()}")
-                if cut.stopped():
-                    return
-            finally:
-                cut.lift()
-            self._check_patience("something to be stopped by a partition")
+            # Followers say little to each other. If a partition stops nothing, draw another one.
+            if self._hold(self._network.block(ways), f"partition, {words}", end):
+                return
+
+    def _hold(self, cut: Cut, description: str, end: float) -> bool:
+        """Keep a cut until ``end``, and lift it. Return whether it has stopped any traffic."""
+        try:
+            self._check_patience("any traffic to be stopped")
+            self._say(description)
+            has_stopped = _has_effect(cut.stopped, end)
+            self._say(f"end of {description}: stopped {cut.stopped()}")
+            return has_stopped
+        finally:
+            cut.lift()
+
+    def _swap_addresses(self, fault: Fault, random: Random, end: float) -> None:
+        """Swap the machines of two members. The record of one is stale, so its connections lead to the other."""
+        network, resolver = self._network, self._network.resolver
+        with self._exclusive(fault.kind), contextlib.ExitStack() as stack:
+            with self._exclusive("change of members"):
+                moved, stale = random.sample(self._cluster.members, 2)
+                misled = [(node, stale) for node in resolver.records if node not in (moved, stale)]
+                stack.callback(resolver.overrides.clear)
+                with self._cluster.down(moved, stale):
+                    resolver.served.clear()
+                    resolver.overrides.update(dict.fromkeys(misled, network.address(stale)))
+                    network.swap(moved, stale)
+                self._say(f"{moved} and {stale} swapped addresses, and the record of {stale} is stale")
+                self._cluster.begin(moved, stale)
+
+                def is_misrouted() -> bool:
+                    peers = [node for node, _ in misled if node not in CLIENTS and resolver.served[node, stale]]
+                    return any(each.target == moved for each in network.connections(*peers))
+
+                self._wait(is_misrouted, f"a peer to resolve the stale record and connect to {moved}")
+            _sleep_until(end)
+        self._say(f"the record of {stale} is correct again")
+
+    def _forget_connections(self, fault: Fault, random: Random, end: float) -> None:
+        """Silently drop the established connections of one peer, or all of them."""
+        while True:
+            nodes = [*self._cluster.members, *CLIENTS]
+            behind = random.choice((nodes, [self._cluster.leader()], [random.choice(nodes)]))
+            dead = [each for each in self._network.connections(*nodes) if {each.source, each.target} & set(behind)]
+            if self._hold(self._network.forget(dead), f"firewall forgets {len(dead)} connections of {behind}", end):
+                return
+
+    def _resolver_outage(self, fault: Fault, random: Random, end: float) -> None:
+        """Silence the resolver for all peers, and restart one, since established connections need no names."""
+        resolver = self._network.resolver
+        peers = [node for node in resolver.records if node not in CLIENTS]
+        before = resolver.dropped.copy()
+        with resolver.outage([*peers, *CLIENTS[: random.randint(0, len(CLIENTS))]]):
+            peer_id = random.choice(self._cluster.members)
+            self._say(f"resolver outage, with a restart of {peer_id}")
+            self._restart(peer_id)
+            self._wait(lambda: any(resolver.dropped[node] > before[node] for node in peers), "a dropped DNS query")
+            _sleep_until(end)
+        self._say("resolver outage ends")
+
+    def _limit_bandwidth(self, fault: Fault, random: Random, end: float) -> None:
+        least, most = _RATE_KBIT
+        rate_kbit = int(least * (most / least) ** random.random())
+        candidates = self._leader_or_any(random, members_only=True)
+        # A machine can have only one limit, and peers move between machines.
+        with self._exclusive(fault.kind):
+            while True:
+                peer_id = random.choice(candidates() or self._cluster.members)
+                with self._network.limited(peer_id, rate_kbit) as has_throttled:
+                    self._say(f"bandwidth of {peer_id}: {rate_kbit} kbit/s")
+                    if _has_effect(has_throttled, end):
+                        break
+                self._check_patience("a packet to be throttled")
+                rate_kbit = max(least // 4, rate_kbit // 4)
+        self._say(f"bandwidth of {peer_id} is unlimited again")
 
     # --- disks ------------------------------------------------------------------------------------------------------
 
@@ -481,13 +564,8 @@ class Faults:
         with self._one("end", self._leader_or_any(random, members_only=True), random) as peer_id:
             log = self._cluster.data(peer_id) / "log"
             aside = log.with_name("log-moved")
-            # A new member may start again with an empty log, until its state file has content.
-            state = log.with_name("raft.pers")
-            wait_until(
-                lambda: state.exists() and state.stat().st_size > 0,
-                self._patience_ends,
-                f"{peer_id} to have written its state",
-            )
+            # A new member may start again with an empty log, until it is admitted.
+            self._wait(lambda: self._cluster.is_admitted(peer_id), f"the admission of {peer_id}")
             with self._cluster.may_end(peer_id, str(log)):
                 self._running_process(peer_id)
                 log.rename(aside)
@@ -501,6 +579,26 @@ class Faults:
                 aside.rename(log)
             self._cluster.begin(peer_id)
             self._say(f"{peer_id} has its log again")
+
+    def _wipe_disk(self, fault: Fault, random: Random, end: float) -> None:
+        """Restart a member without its data, and wait until it has recovered.
+
+        Recovery needs a leader among the others, so they must all be admitted, and the members must not change.
+        """
+        cluster, preferred = self._cluster, self._leader_or_any(random, members_only=True)
+
+        def candidates() -> list[str]:
+            return sorted(set(preferred()) - set(self._disks) or set(cluster.members) - set(self._disks))
+
+        with self._exclusive("change of members"):
+            cluster.wait_admitted(self._deadline)
+            with self._one("end", candidates, random) as peer_id:
+                cluster.wipe(peer_id)
+                self._say(f"wiped the disk of {peer_id}")
+                _sleep_until(end)
+                cluster.begin(peer_id)
+                cluster.wait_admitted(self._deadline)
+        self._say(f"{peer_id} has recovered")
 
     # --- clocks -----------------------------------------------------------------------------------------------------
 
@@ -522,22 +620,43 @@ class Faults:
 
     def _change_members(self, fault: Fault, random: Random, end: float) -> None:
         """Add, remove or replace a member. There is only one change at a time."""
-        if not self._changing.acquire(timeout=self._patience_ends - time.monotonic()):
-            raise ChaosError("another change of the members takes for ever")
-        try:
-            members = self._cluster.members
-            what = random.choice(["add", "replace"] if len(members) <= 3 else ["remove", "remove", "replace"])
-            removed = [] if what == "add" else self._take_to_remove(random, members)
-            added = [] if what == "remove" and removed else [next(self._next_spare)]
-            new = [peer_id for peer_id in members if peer_id not in removed] + added
-            self._cluster.begin(*added)
-            self._say(f"change of members: without {','.join(removed) or '-'}, with {','.join(added) or '-'}")
-            self._update_members(new)
-            self._cluster.members = new
-            self._say(f"members are {','.join(new)}")
-        finally:
-            self._leaving = None
-            self._changing.release()
+        with self._exclusive("change of members"):
+            is_small = len(self._cluster.members) <= 3
+            what = random.choice(["add", "replace"] if is_small else ["remove", "remove", "replace"])
+            removed = [] if what == "add" else self._take_to_remove(random, self._cluster.members)
+            self._replace(removed, [] if what == "remove" and removed else [next(self._next_spare)])
+
+    def _replace(self, removed: list[str], added: list[str]) -> None:
+        """Request a membership change. The peer lists stay, so a leader could add a removed member by mistake."""
+        members = self._cluster.members
+        new = [peer_id for peer_id in members if peer_id not in removed] + added
+        for peer_id in added:
+            self._cluster.configure(peer_id, members)
+        self._cluster.begin(*added)
+        self._say(f"change of members: without {','.join(removed) or '-'}, with {','.join(added) or '-'}")
+        self._update_members(new)
+        self._cluster.members, self._leaving = new, None
+        self._say(f"members are {','.join(new)}")
+
+    def _edit_peer_list(self, fault: Fault, random: Random, end: float) -> None:
+        """Add a peer to all peer lists in a rolling restart, and wait until the leader has made it a member."""
+        cluster = self._cluster
+        with self._exclusive("change of members"):
+            if len(cluster.members) >= _SIZE_MAX and (removed := self._take_to_remove(random, cluster.members)):
+                self._replace(removed, [])
+            added = next(self._next_spare)
+            listed = [*cluster.members, added]
+            self._say(f"peer lists are edited to {','.join(listed)}")
+            for peer_id in random.sample(listed, len(listed)):
+                cluster.configure(peer_id, listed)
+                if peer_id == added:
+                    cluster.begin(peer_id)
+                else:
+                    self._restart(peer_id)
+                time.sleep(fault.duration / len(listed))
+            cluster.members = listed
+            cluster.wait_admitted(self._deadline)
+            self._say(f"members are {','.join(listed)}")
 
     def _take_to_remove(self, random: Random, members: list[str]) -> list[str]:
         """Reserve a member to remove, perhaps the leader, and return it in a list.
@@ -573,7 +692,15 @@ class Faults:
                 except ConfigUpdateRefusedError as error:
                     if "no change" in error.reason:
                         return
-                    raise
+                    # Other faults can keep a new peer from copying the log.
+                    if "a majority would need" not in error.reason:
+                        raise
+
+    def _deadline(self) -> float:
+        return self._patience_ends
+
+    def _wait(self, condition: Callable[[], object], what: str) -> None:
+        wait_until(condition, self._deadline, what)
 
     def _check_patience(self, what: str) -> None:
         if time.monotonic() > self._patience_ends:
@@ -589,6 +716,15 @@ def _fill(ballast: Path) -> None:
             with contextlib.suppress(OSError):
                 while file.write(bytes(size)):
                     pass
+
+
+def _has_effect(effect: Callable[[], object], end: float) -> bool:
+    """Sleep until ``end``, and a little longer if a network fault has had no effect yet. Return whether it has."""
+    _sleep_until(end)
+    deadline = time.monotonic() + _TRAFFIC_S
+    while not (seen := effect()) and time.monotonic() < deadline:
+        time.sleep(_PAUSE_S)
+    return bool(seen)
 
 
 def _sleep_until(end: float) -> None:

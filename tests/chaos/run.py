@@ -27,9 +27,10 @@ from random import Random
 from chaos.cluster import ChaosError, Clients, Cluster, wait_until
 from chaos.faults import DISK_MIB, Clock, Faults, clock_environment, missing_for
 from chaos.history import check_all
-from chaos.network import CLIENTS, NamespaceNetwork, Network, ProxyNetwork
+from chaos.network import CLIENTS, Network, ProxyNetwork
 from chaos.schedule import KINDS, Fault, draw_faults, draw_size
 from support.loop_file_system import mounted
+from support.namespaces import NamespaceNetwork
 from support.process_cluster import SECRET
 from zmqraft import new_request_id
 from zmqraft.client import ZmqRaftClient
@@ -117,10 +118,12 @@ class Run:
         self._own: list[Operation] = []
 
         members = [str(number) for number in range(1, self.report.size + 1)]
-        changes = sum(fault.kind == "change of members" for fault in self._faults)
+        changes = sum(fault.kind in ("change of members", "edited peer list") for fault in self._faults)
         spares = [str(self.report.size + number) for number in range(1, changes + 1)]
         nodes = [*members, *spares, *CLIENTS]
-        self._network: Network = ProxyNetwork(nodes, stack) if proxies else NamespaceNetwork(nodes)
+        self._network: Network = (
+            ProxyNetwork(nodes, stack) if proxies else NamespaceNetwork(nodes, stack, is_isolated=True)
+        )
         disks = {victim: self._mount(victim) for victim in self._victims("full disk")}
         clocks = {victim: Clock(directory / f"clock-{victim}") for victim in self._victims("clock step")}
         self._cluster = Cluster(
@@ -230,6 +233,7 @@ class Run:
             self._say(f"commit {index}")
         time.sleep(_TAIL_S)
         self._clients.stop()
+        self._cluster.wait_admitted(began + _HEAL_S)
         last = self._cluster.wait_equal(index, began + _HEAL_S)
         self.report.healed_s = time.monotonic() - began - _TAIL_S
         self._say(f"all have {last}")

@@ -50,6 +50,12 @@ KINDS: dict[str, tuple[float, float, float]] = {
     "clock step": (2, 1.5, 8),
     "change of members": (2.5, 0.3, 4),
     "hanging client": (2, 0.3, 8),
+    "wiped disk": (2, 0.3, 4),
+    "edited peer list": (1, 1, 4),
+    "swapped addresses": (2, 1, 8),
+    "forgotten connections": (2, 2, 10),
+    "resolver outage": (1.5, 1, 10),
+    "limited bandwidth": (2, 0.5, 8),
 }
 #: Kinds whose victim is chosen before the start.
 _PREPARED = ("full disk", "clock step")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import program_environment
-from chaos.network import missing_for_namespaces
 from chaos.run import VIOLATION, Report
 from support.command import PATIENCE_S, command_lines, started_program
 from support.local_cluster import wait_for
+from support.namespaces import missing_for_network
 
 CODE = "import sys; from chaos.command import main; sys.exit(main())"
 #: Ends a run just after its second client has started, before the run knows about it, and again during the cleanup.
@@ -53,7 +53,7 @@ def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number
         process.send_signal(number)
         process.wait(PATIENCE_S)
     wait_for(lambda: not processes_of(tmp_path), "the end of all")
-    if form == [] and missing_for_namespaces() is None:
+    if form == [] and missing_for_network() is None:
         wait_for(lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the end of the mounts")
 
 
