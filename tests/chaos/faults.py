@@ -38,6 +38,8 @@ DISK_MIB = 64
 #: How long after its end a fault may take until it has an effect. The faults after it wait.
 _PATIENCE_S = 60.0
 _PAUSE_S = 0.02
+#: How often to list connections, which starts a process on each node.
+_CONNECTIONS_S = 0.3
 #: How long a network fault waits for traffic that it can affect.
 _TRAFFIC_S = 2.0
 #: How far a clock is changed: from a second to more than the time for which request ids are remembered.
@@ -314,9 +316,12 @@ class Faults:
             with self._taking:
                 self._taken.remove((kind, chosen))
 
-    def _exclusive(self, kind: str) -> contextlib.AbstractContextManager[str]:
-        """Wait until the cluster has no other fault of this kind."""
-        return self._one(kind, lambda: [""], Random(0))
+    @contextlib.contextmanager
+    def _exclusive(self, kind: str) -> Iterator[None]:
+        """Wait until the cluster has no other fault of this kind. The wait does not count toward the timeout."""
+        with self._one(kind, lambda: [""], Random(0)):
+            self._patience_ends = max(self._patience_ends, time.monotonic() + _PATIENCE_S)
+            yield
 
     def _leader_or_any(self, random: Random, *, members_only: bool = False) -> Callable[[], list[str]]:
         """Return a function that lists candidates: in half of all cases the leader, else all running peers."""
@@ -413,26 +418,30 @@ class Faults:
 
     def _swap_addresses(self, fault: Fault, random: Random, end: float) -> None:
         """Swap the machines of two members. The record of one is stale, so its connections lead to the other."""
+        with self._exclusive(fault.kind):
+            while not self._misroute(*random.sample(self._cluster.members, 2), end):
+                self._check_patience("a misrouted connection")
+
+    def _misroute(self, moved: str, stale: str, end: float) -> bool:
+        """Return whether a peer has followed the stale record. None does if another fault removes that member."""
         network, resolver = self._network, self._network.resolver
-        with self._exclusive(fault.kind), contextlib.ExitStack() as stack:
-            with self._exclusive("change of members"):
-                moved, stale = random.sample(self._cluster.members, 2)
-                misled = [(node, stale) for node in resolver.records if node not in (moved, stale)]
-                stack.callback(resolver.overrides.clear)
-                with self._cluster.down(moved, stale):
-                    resolver.served.clear()
-                    resolver.overrides.update(dict.fromkeys(misled, network.address(stale)))
-                    network.swap(moved, stale)
-                self._say(f"{moved} and {stale} swapped addresses, and the record of {stale} is stale")
-                self._cluster.begin(moved, stale)
-
-                def is_misrouted() -> bool:
-                    peers = [node for node, _ in misled if node not in CLIENTS and resolver.served[node, stale]]
-                    return any(each.target == moved for each in network.connections(*peers))
-
-                self._wait(is_misrouted, f"a peer to resolve the stale record and connect to {moved}")
-            _sleep_until(end)
+        misled = [node for node in resolver.records if node not in (moved, stale)]
+        with self._cluster.down(moved, stale):
+            resolver.served.clear()
+            resolver.overrides.update({(node, stale): network.address(stale) for node in misled})
+            network.swap(moved, stale)
+        self._say(f"{moved} and {stale} swapped addresses, and the record of {stale} is stale")
+        self._cluster.begin(moved, stale)
+        is_misrouted = False
+        while not is_misrouted and stale in self._cluster.members:
+            self._check_patience(f"a peer to resolve the stale record and connect to {moved}")
+            time.sleep(_CONNECTIONS_S)
+            peers = [node for node in misled if node not in CLIENTS and resolver.served[node, stale]]
+            is_misrouted = any(each.target == moved for each in network.connections(*peers))
+        _sleep_until(end)
+        resolver.overrides.clear()
         self._say(f"the record of {stale} is correct again")
+        return is_misrouted
 
     def _forget_connections(self, fault: Fault, random: Random, end: float) -> None:
         """Silently drop the established connections of one peer, or all of them."""
@@ -440,7 +449,10 @@ class Faults:
             nodes = [*self._cluster.members, *CLIENTS]
             behind = random.choice((nodes, [self._cluster.leader()], [random.choice(nodes)]))
             dead = [each for each in self._network.connections(*nodes) if {each.source, each.target} & set(behind)]
-            if self._hold(self._network.forget(dead), f"firewall forgets {len(dead)} connections of {behind}", end):
+            if not dead:
+                self._check_patience("a connection to forget")
+                time.sleep(_CONNECTIONS_S)
+            elif self._hold(self._network.forget(dead), f"firewall forgets {len(dead)} connections of {behind}", end):
                 return
 
     def _resolver_outage(self, fault: Fault, random: Random, end: float) -> None:

@@ -79,9 +79,9 @@ def test_a_silent_resolver_does_not_stall_established_connections(
     with network.resolver.outage(NODES):
         apps.kill(gone)
         wait_for(lambda: any(network.resolver.dropped[node] for node in alive), "a query for the dead peer")
-        # If each write waited for just one query to time out, these would take twice as long as they may.
+        # If each write waited for a query to time out, these would take longer than they may.
         deadline = time.monotonic() + PATIENCE_S
-        for _ in range(10):
+        for _ in range(25):
             apps.settle()
             assert time.monotonic() < deadline
     apps.launch(gone)
@@ -134,12 +134,14 @@ def wait_until_closed(network: NamespaceNetwork, dead: set[Connection]) -> None:
 
 
 def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:
+    """First those of one follower, while the leader keeps its quorum, and then all."""
     apps.launch(*"abc")
-    dead = connections_between(network, apps.settle())
-    network.forget(dead)
-    for node in "abc":
-        assert apps.put(node, "after", timeout_s=RECONNECT_S)
-    wait_until_closed(network, dead)
+    peers = apps.settle()
+    for behind in ({peers[-1]}, set(peers)):
+        dead = {each for each in connections_between(network, peers) if behind & {each.source, each.target}}
+        network.forget(dead)
+        assert apps.put(peers[-1], "after", timeout_s=RECONNECT_S)
+        wait_until_closed(network, dead)
 
 
 def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:

@@ -7,6 +7,7 @@ import json
 import shutil
 import time
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -115,11 +116,11 @@ class Applications(Programs):
 
     def settle(self) -> list[str]:
         """Check that every running node can write, or receives the writes. Return the running peers, leader first."""
-        for node in self.processes:
-            if node != "subscriber":
-                index = self.put(node, "settled")
-                assert index, f"{node} cannot write"
-        self.wait(self.processes.keys() & {"subscriber"}, f"indexes[-1] >= {index}")
+        writers = [node for node in self.processes if node != "subscriber"]
+        with ThreadPoolExecutor(len(writers)) as pool:
+            indexes = list(pool.map(lambda node: self.put(node, "settled"), writers))
+        assert all(indexes), f"not all of {writers} can write: {indexes}"
+        self.wait(self.processes.keys() & {"subscriber"}, f"indexes[-1] >= {max(indexes)}")
         peers = [node for node in self.peers if node in self.processes]
         self.wait(peers, "status()['state'] != 'Client'")
         return sorted(peers, key=lambda node: self.evaluate(node, "status()['state']") != "Leader")
