@@ -22,7 +22,7 @@ import zmqraft
 from chaos.client import KINDS as CLIENT_KINDS
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
-from support.command import PATIENCE_S, started_command, started_program, write_config
+from support.command import PATIENCE_S, started_program, write_config
 from support.process_cluster import SECRET, PeerProcess
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
@@ -31,7 +31,7 @@ from zmqraft.server import FileLog
 from zmqraft.testing.entries import read_all
 from zmqraft.testing.histories import Operation
 
-__all__ = ["ChaosError", "Clients", "Cluster", "wait_until"]
+__all__ = ["ChaosError", "ChaosTimeoutError", "Clients", "Cluster", "wait_until"]
 
 _POLL_S = 0.02
 #: How long to wait for the answer of a peer that may be paused, and of one that should be healthy.
@@ -39,6 +39,12 @@ _ASK_S = 0.4
 _ASK_LONG_S = 3.0
 #: The exit status of a peer whose disk fails while it runs, and at its start.
 _FAILED = (1, 2)
+#: libfaketime also shifts the monotonic deadline of clock_nanosleep, so that time.sleep fails with EINVAL.
+_MAIN_UNDER_FAKETIME = """
+import runpy, select, time
+time.sleep = lambda seconds: select.select([], [], [], seconds)
+runpy.run_module("zmqraft", run_name="__main__")
+"""
 _TESTS = Path(__file__).parents[1]
 
 
@@ -46,11 +52,15 @@ class ChaosError(AssertionError):
     """The cluster has violated a promise, or a condition did not become true in time."""
 
 
+class ChaosTimeoutError(ChaosError):
+    """A condition did not become true in time."""
+
+
 def wait_until(condition: Callable[[], object], until: float | Callable[[], float], what: str) -> None:
-    """Wait until a condition holds. Raise ChaosError after the time ``until`` of time.monotonic, which may move."""
+    """Wait until a condition holds. Raise ChaosTimeoutError after the time ``until`` of time.monotonic."""
     while not condition():
         if time.monotonic() > (until() if callable(until) else until):
-            raise ChaosError(f"in vain: {what}")
+            raise ChaosTimeoutError(f"in vain: {what}")
         time.sleep(_POLL_S)
 
 
@@ -63,7 +73,7 @@ def is_stopped(pid: int) -> bool:
 
 
 class Cluster:
-    """Peers with a key-value store, by their ids. ``environments`` has extra variables for some of them."""
+    """Peers with a key-value store, by their ids. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
         self,
@@ -127,10 +137,12 @@ class Cluster:
         with self._lock:
             for peer_id in peer_ids:
                 if not self._closed and self.process(peer_id) is None:
-                    command = started_command(
-                        *("kv", "run", "-c", self._configs[peer_id], "--log-level=info", peer_id),
-                        prefix=self._network.prefix(peer_id),
-                        environment=self._environments.get(peer_id),
+                    environment = self._environments.get(peer_id)
+                    main = ("-c", _MAIN_UNDER_FAKETIME) if environment else ("-m", "zmqraft")
+                    arguments = ("kv", "run", "-c", str(self._configs[peer_id]), "--log-level=info", peer_id)
+                    command = started_program(
+                        [*self._network.prefix(peer_id), sys.executable, "-W", "error", *main, *arguments],
+                        environment=environment,
                     )
                     self._running[peer_id] = PeerProcess(self._stack.enter_context(command))
 

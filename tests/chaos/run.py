@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from random import Random
 
-from chaos.cluster import ChaosError, Clients, Cluster, wait_until
+from chaos.cluster import ChaosError, ChaosTimeoutError, Clients, Cluster, wait_until
 from chaos.faults import DISK_MIB, Clock, Faults, clock_environment, missing_for
 from chaos.history import check_all
 from chaos.network import CLIENTS, Network, ProxyNetwork
@@ -139,7 +139,7 @@ class Run:
         self._cluster.begin(*members)
         try:
             wait_until(self._cluster.leader, time.monotonic() + _START_S, "a leader")
-        except ChaosError as error:
+        except ChaosTimeoutError as error:
             raise _InvalidError(f"0 updates/s before the first fault: {error}") from None
         self._clients = Clients(directory, self._network, self._cluster, seed, stack)
         self._all = Faults(self._cluster, self._clients, self._network, disks, clocks, self._say)
