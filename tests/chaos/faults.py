@@ -320,7 +320,7 @@ class Faults:
     def _exclusive(self, kind: str) -> Iterator[None]:
         """Wait until the cluster has no other fault of this kind. The wait does not count toward the timeout."""
         with self._one(kind, lambda: [""], Random(0)):
-            self._patience_ends = max(self._patience_ends, time.monotonic() + _PATIENCE_S)
+            self._restart_timeout()
             yield
 
     def _leader_or_any(self, random: Random, *, members_only: bool = False) -> Callable[[], list[str]]:
@@ -609,6 +609,7 @@ class Faults:
                 self._say(f"wiped the disk of {peer_id}")
                 _sleep_until(end)
                 cluster.begin(peer_id)
+                self._restart_timeout()
                 cluster.wait_admitted(self._deadline)
         self._say(f"{peer_id} has recovered")
 
@@ -707,6 +708,9 @@ class Faults:
                     # Other faults can keep a new peer from copying the log.
                     if "a majority would need" not in error.reason:
                         raise
+
+    def _restart_timeout(self) -> None:
+        self._patience_ends = max(self._patience_ends, time.monotonic() + _PATIENCE_S)
 
     def _deadline(self) -> float:
         return self._patience_ends
