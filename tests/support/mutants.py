@@ -62,6 +62,10 @@ RARELY_FOUND = frozenset(
         "replies to earlier requests confirm a read",
         # Power fails between the installation of a snapshot and the end of the turn, with a change below the snapshot.
         "a restarted peer ignores the configuration in its snapshot",
+        # One of five members is unreachable throughout the recovery of another one.
+        "admission: the terms of a majority suffice to recover",
+        # Between two polls of one founder, the others commit an entry, and one of them loses its disk.
+        "admission: one round of reports suffices to bootstrap",
         # Nearly all programs must have been updated, or restarted, at the right moments.
         "a new command counts before all members know it",
         "a restart from a snapshot forgets what the members know",

@@ -455,6 +455,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         """Pass a reply to the DEALER of ``source``."""
         self.trace.note(self.now, f"{source} < {target}", frames)
         if source in self.peers:
+            self.invariants.responded(source, target)
             self.peers[source].deliver(target, frames)
         elif (client := self.clients.get(source)) is not None:
             client(target, frames)

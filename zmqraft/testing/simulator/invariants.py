@@ -129,6 +129,8 @@ class _Known:
     #: Whether the peer may vote, and the log on the disk that it has lost. Leaders may still count on those entries.
     is_admitted: bool = False
     lost_log: list[Fingerprint] = field(default_factory=list)
+    #: The peers that have responded to it since it got its disk.
+    responders: set[str] = field(default_factory=set)
     #: When the last turn that changed the log began.
     written_at: float | None = None
     #: For a peer that is down: the number of entries that were certainly on its disk.
@@ -203,6 +205,10 @@ class Invariants(Agreement):
         self._known[peer_id] = _Known(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
         self._seen.pop(peer_id, None)
 
+    def responded(self, peer_id: str, responder_id: str) -> None:
+        """Record that a response has reached a peer."""
+        self._known[peer_id].responders.add(responder_id)
+
     def is_admitted(self, peer_id: str) -> bool:
         """Return whether a peer may vote, or could when it last ran."""
         return peer_id in self._known and self._known[peer_id].is_admitted
@@ -226,6 +232,11 @@ class Invariants(Agreement):
         ]
         if first and not raft.configurations.current_index and raft.configuration.urls != first[0].urls:
             raise Violation("admission", f"{peer.id} takes {sorted(raft.configuration.urls)} for the first members")
+        # The candidate above is rarely there, so also check that none could be. Members that change blur this.
+        has_recovered = raft.role is Role.FOLLOWER and known.lost_log and not self._joint
+        unheard = raft.configuration.urls.keys() - {peer.id, *known.responders}
+        if has_recovered and unheard and not peer.running.admission.record.founders:
+            raise Violation("admission", f"{peer.id} is admitted without knowing the terms of {sorted(unheard)}")
         # Leaders of earlier terms cannot commit any more.
         logs = [
             self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term
