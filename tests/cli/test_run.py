@@ -104,14 +104,11 @@ def test_a_peer_closes_when_asked_while_it_loads_its_modules(one: Path, module: 
 
 
 def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
-    """Without ``--new``, a peer that must have data would be mistaken for a new one when its disk is not mounted
-    (docs/faults.md, row 28)."""
     ports = free_ports(3)
-    data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "mustExist": True}
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
     config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{ports[0]}"]], data=data, id="a")
-    assert_fails_in_one_line(run_command("run", "-c", config), "raft.pers is missing, but data.mustExist")
     bound = ("-b", f"127.0.0.1:{ports[1]}", "-p", f"127.0.0.1:{ports[2]}")
-    with running_peer(config, "--new", *bound, "--log-level", "debug", "--log-format", "json") as process:
+    with running_peer(config, *bound, "--log-level", "debug", "--log-format", "json") as process:
         with socket.socket() as free:
             free.bind(("127.0.0.1", ports[0]))
         for port in ports[1:]:

@@ -1,4 +1,4 @@
-"""A peer whose data is deleted while it runs acknowledges nothing more, and does not start again without the data."""
+"""A peer whose data is deleted while it runs acknowledges nothing more, and does not vote again without the data."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import shutil
 from pathlib import Path
 
+from support.local_cluster import wait_for
 from support.process_cluster import ProcessCluster, Writer, check_entries
 
 
@@ -27,11 +28,16 @@ def test_a_majority_whose_data_is_deleted_acknowledges_nothing_more(tmp_path: Pa
             assert peer.end(None) == 1
             assert peer.has_said("was deleted or replaced while it was in use"), peer.said
         # A supervisor would restart them. They must not come back empty and outvote the third peer.
-        for peer_id in ("1", "2"):
-            cluster.begin(peer_id)
-            peer = cluster.running.pop(peer_id)
-            assert peer.end(None) != 0
-            assert peer.has_said("add a new one under a new id"), peer.said
+        cluster.begin("1")
+        peer = cluster.running.pop("1")
+        assert peer.end(None) != 0
+        assert peer.has_said("delete the whole data directory"), peer.said
+        shutil.rmtree(tmp_path / "data/1")
+        cluster.start("1", "2")
+        wait_for(
+            lambda: all(cluster.running[each].has_said("is recovering: waiting for a leader") for each in "12"),
+            "both empty peers to wait",
+        )
         writer.stop()
         cluster.stop("3")
         entries = cluster.entries("3")

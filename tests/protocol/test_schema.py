@@ -32,14 +32,17 @@ REQUESTS = {
     "REQUEST_LOG_INFO": (b"%", b"secret"),
     "REQUEST_BROADCAST_URL": (b"*", b"secret"),
     "REQUEST_WEB_MONITOR_URL": (b"W", b"secret"),
-    "CAPABILITIES": (b"zmqraft", b"secret", "01", "0123456789abcdef", b"a run id"),
+    "CAPABILITIES": (b"zmqraft", b"secret", "01", b"a run id"),
     "COMMIT_NOTICE": (b"zmqraft.commit", b"secret", "id", 7, 1234),
-    "OWN_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4),
+    "OWN_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4, ["02"]),
     "CONFIGURED_INSTALL_SNAPSHOT": (b"$", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 7, [["01", "tcp://a:1"]]),
-    "INTRODUCTION": (b"zmqraft.member", b"secret", "01"),
+    "PING": (b"zmqraft.ping", b"secret", "01", 5, 77),
+    "FRAGMENT": (b"zmqraft.fragment", b"secret", "01", 5, b"id", 0, 10, b"01234"),
+    "BOOTSTRAP": (b"zmqraft.bootstrap", b"secret"),
+    "POLL": (b"%", b"secret", False, True),
     "REQUEST_CONFIGURATION": (b"^", b"secret", True),
-    "REQUEST_LOG_STATUS": (b"%", b"secret", True),
-    "PRE_VOTE": (b"?", b"secret", "01", 0, 1234, 4, True, "0123456789abcdef", b"a run id", "a reason"),
+    "REQUEST_LOG_STATUS": (b"%", b"secret", True, False),
+    "PRE_VOTE": (b"?", b"secret", "01", 0, 1234, 4, True, b"a run id", "a reason"),
     "TRANSFER_NOTICE": (b"zmqraft.transfer", b"secret", "01", 5, "02", "a reason"),
     "PEER_STATUS": (b"zmqraft.status", b"secret"),
     "READ_INDEX": (b"zmqraft.read", b"secret"),
@@ -101,7 +104,7 @@ def test_recorded_broadcasts_decode(schema: ModuleType) -> None:
 
 
 def test_every_message_stands_here() -> None:
-    assert {name for name in vars(Chosen) if name.isupper()} == REQUESTS.keys()
+    assert {name for name in vars(Chosen) if name.isupper()} == {*REQUESTS, "REJECTION"}  # only a response
 
 
 def test_urls(schema: ModuleType) -> None:
@@ -133,6 +136,8 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
         "APPEND_ENTRIES": 7,
         "CAPABILITIES": 2,
         "CONFIGURED_INSTALL_SNAPSHOT": 9,
+        "OWN_INSTALL_SNAPSHOT": 10,
+        "POLL": 2,
         "PRE_VOTE": 6,
         "REQUEST_CONFIGURATION": 2,
         "REQUEST_ENTRIES": 3,
@@ -149,7 +154,9 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
             assert len(protocol.decode_request(frames[:count])) == len(protocol.request_fields)
 
 
-@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in ("APPEND_ENTRIES", "STATE_BROADCAST")])
+@pytest.mark.parametrize(
+    "name", [name for name in REQUESTS if name not in ("APPEND_ENTRIES", "OWN_INSTALL_SNAPSHOT", "STATE_BROADCAST")]
+)
 def test_frames_beyond_the_schema_are_ignored(schema: ModuleType, name: str) -> None:
     protocol = getattr(schema.Protocols, name)
     frames = protocol.encode_request(*REQUESTS[name])
@@ -284,8 +291,9 @@ def test_a_codec_checks_what_it_is_made_of(frames: ModuleType) -> None:
 
 def test_message_types_are_those_of_the_constants() -> None:
     for name, value in inspect.getmembers(Chosen):
-        if name.isupper() and name != "STATE_BROADCAST":
+        if name.isupper() and name not in ("STATE_BROADCAST", "REJECTION"):
             what_zmq_raft_sees = {
+                "POLL": "REQUEST_LOG_INFO",
                 "PRE_VOTE": "REQUEST_VOTE",
                 "CONFIGURED_INSTALL_SNAPSHOT": "INSTALL_SNAPSHOT",
                 "REQUEST_CONFIGURATION": "REQUEST_CONFIG",

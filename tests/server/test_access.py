@@ -109,7 +109,7 @@ def test_each_message_needs_a_role() -> None:
             b"zmqraft.status",
         },
         KeyRole.WRITER: {b"=", b"zmqraft.consumer", b"zmqraft.updates"},
-        KeyRole.ADMIN: {b"&"},
+        KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap"},
         KeyRole.PEER: {
             b"?",
             b"+",
@@ -117,7 +117,8 @@ def test_each_message_needs_a_role() -> None:
             b"zmqraft.append",
             b"zmqraft.commit",
             b"zmqraft.disk",
-            b"zmqraft.member",
+            b"zmqraft.fragment",
+            b"zmqraft.ping",
             b"zmqraft.snapshot",
             b"zmqraft.transfer",
         },
@@ -155,8 +156,9 @@ def test_only_peers_take_part_in_raft(peer: ZmqRaft, keys: Path) -> None:
         Protocols.APPEND_ENTRIES.encode_request(b"+", peer.secret, "2", later, log_end, term, log_end, []),
         Protocols.INSTALL_SNAPSHOT.encode_request(b"$", peer.secret, "2", later, 1000, later, 0, 1, b"x"),
         Protocols.TRANSFER_NOTICE.encode_request(constants.TRANSFER_NOTICE, peer.secret, "2", later, "2", ""),
-        [constants.INTRODUCTION, peer.secret, b"2"],
-        [constants.CAPABILITIES, peer.secret, b"2", b"another cluster", b"run"],
+        Protocols.PING.encode_request(constants.PING, peer.secret, "2", later, 0),
+        Protocols.FRAGMENT.encode_request(constants.FRAGMENT, peer.secret, "2", later, b"id", 0, 10, b"x"),
+        [constants.CAPABILITIES, peer.secret, b"2", b"run"],
     ]
     with RawClient(peer.url, keys=Keys(keys / "admin")) as client:
         for frames in forged:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -194,14 +195,16 @@ def test_programs_without_keys_reach_a_peer_behind_nat(tmp_path: Path) -> None:
 def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is_new: bool) -> None:
     """It asks the others, because only they can tell it which key the leader has now.
 
-    If it starts for the first time, it has the new key in its configuration, and still belongs to the same cluster.
+    If it starts without data, it has the new key in its configuration, and still belongs to the same cluster.
     """
     keys = tmp_path / "keys"
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 3, keys=keys)
-    with running(settings[:2] if is_new else settings) as cluster:
-        if not is_new:
-            cluster.peers["3"].close()
+    with running(settings) as cluster:
+        wait_for(lambda: all(peer.engine.last_applied for peer in cluster.peers.values()), "the bootstrap")
+        cluster.peers["3"].close()
+        if is_new:
+            shutil.rmtree(settings[2].data.directory)
         new_key = key_of_peer(keys / "new")
         members = {each.id: each.url for each in settings} | {"2": with_key(settings[1].url, new_key.public)}
         peers = [replace(peer, url=members[peer.id]) for peer in settings[0].peers]

@@ -584,7 +584,7 @@ def test_a_peer_starts_with_the_configuration_of_its_snapshot(settings: Settings
     log.sync()
     persistence = MemoryPersistence()
     persistence.update_peers(configuration("1", "2", "4").to_value(), bytes(12), 12)
-    raft = open_raft(settings, log, persistence, 10, 0.0, Random(1))
+    raft = open_raft(settings, log, persistence, 10, 0.0, Random(1), is_admitted=True)
     assert (raft.configuration, raft.configurations.base) == (
         configuration("1", "2", "4"),
         (7, configuration("1", "2")),

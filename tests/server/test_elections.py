@@ -327,7 +327,7 @@ class TestReasons:
     def test_a_reason_from_outside_cannot_spoil_the_log(self) -> None:
         cluster, _, (one, other) = self.started()
         term = cluster.peers[one].term + 1
-        vote = (b"?", SECRET, other, term, 99, term, False, "", b"", "\x1b[2J\n" * 1000)
+        vote = (b"?", SECRET, other, term, 99, term, False, b"", "\x1b[2J\n" * 1000)
         cluster.partition()
         cluster.run(1.0)
         cluster.request(one, b"\0", Protocols.PRE_VOTE.encode_request(*vote))

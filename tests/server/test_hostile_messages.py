@@ -59,11 +59,12 @@ def test_replies_of_a_peer_can_be_anything(seed: int) -> None:
     """One of three peers answers requests with nonsense. The others keep working, and all three do afterwards."""
     cluster = VirtualCluster(3, seed)
     cluster.start()
-    liar = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
+    cluster.leader()
     random = Random(seed)
 
     def lie(source: str, frames: list[bytes]) -> list[bytes]:
-        if source != liar:
+        # A false term causes an election, and a leader gets no requests.
+        if source != next(peer.id for peer in cluster.peers.values() if peer.role != "leader"):
             return frames
         return [frames[0], *(hostile_frame(random) for _ in range(random.choice((0, 1, 2, 2, 3, 4, 20))))]
 

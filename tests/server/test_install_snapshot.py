@@ -6,7 +6,6 @@ See docs/faults.md, "Snapshots".
 from __future__ import annotations
 
 import math
-from collections import deque
 
 import pytest
 
@@ -15,7 +14,6 @@ from zmqraft import constants
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, new_request_id
-from zmqraft.server.peer_calls import _CAPABILITIES_ID
 from zmqraft.server.snapshot_transfer import OutgoingSnapshot
 from zmqraft.storage import MemorySnapshot
 
@@ -97,27 +95,6 @@ def test_a_peer_that_is_not_known_to_be_ours_gets_the_data_alone() -> None:
     assert data == leader.log.snapshot.read(0, leader.log.snapshot.size) == behind.log.snapshot.read(0, 1 << 30)
     # The snapshot had no request ids. So the peer refuses older requests, which could be repeated ones.
     assert behind.log.requests_forgotten_until >= cluster.wall - 60
-
-
-def test_a_snapshot_takes_the_configuration_along_when_it_is_not_known_that_the_peer_is_ours() -> None:
-    """The reply to Capabilities can get lost. Without a configuration, the peer with the newest log could not be
-    elected.
-
-    Found by seed 2518.
-    """
-    cluster = VirtualCluster(3)
-    cluster.change_reply = lambda _, frames: frames if frames[0] != _CAPABILITIES_ID else [b"lost"]
-    leader, other, behind = fallen_behind(cluster)
-    cluster.start(behind.id)
-    # Otherwise the peer would wait until the leader knows, because it answered on an earlier connection.
-    behind.running._peers._ours = deque(maxlen=0)
-    cluster.run_until(lambda: behind.log.last_index == leader.log.last_index)
-    assert {frames[1] for frames in chunks_to(cluster, behind.id)} == {constants.INSTALL_SNAPSHOT}
-    cluster.crash(other.id)
-    advance(cluster, 3)
-    cluster.crash(leader.id, behind.id)
-    cluster.start(other.id, behind.id)
-    cluster.run_until(lambda: behind.role == "leader", 5.0)
 
 
 def test_a_peer_that_is_removed_and_comes_back_before_its_snapshot_begins() -> None:

@@ -14,7 +14,7 @@ from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
 from zmqraft.constants import ABSENT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
-from zmqraft.storage import MemoryLog, MemoryPersistence
+from zmqraft.server.identities import NONCE_SIZE, routing_id
 
 
 def started(size: int = 3, new: str = "", **settings: object) -> VirtualCluster:
@@ -30,6 +30,11 @@ def started(size: int = 3, new: str = "", **settings: object) -> VirtualCluster:
 
 def others(cluster: VirtualCluster, peer: Peer) -> list[Peer]:
     return [each for each in cluster.peers.values() if each is not peer]
+
+
+def connection_to(peer: Peer) -> bytes:
+    """Return the routing id with which another zmqraft peer of the cluster connects to this one."""
+    return routing_id(bytes(NONCE_SIZE), peer.id, peer.cluster.cluster_id)
 
 
 def check_same(cluster: VirtualCluster, ids: str) -> None:
@@ -138,7 +143,7 @@ def test_a_removed_peer_that_is_not_there_is_not_waited_for() -> None:
     assert set(leader.running.link_urls) == {rest.id}
 
 
-def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn() -> None:
+def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages in flight to the removed peer no longer count, so the leader does not wait for their replies.
 
     Found by seed 7622.
@@ -150,6 +155,7 @@ def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn() -> No
     cluster.change([leader.id, rest.id])
     cluster.run_until(lambda: leader.running._calls.peers[gone.id].outstanding)
     leader.running.raft._leaving_until = cluster.now
+    monkeypatch.setattr("zmqraft.server.promotion._GRACE_PERIOD", 0.0)
     cluster.ask_change(leader.id, "123", new_request_id(cluster.wall))
     cluster.run(1.0)
     assert gone.id in leader.members
@@ -177,9 +183,10 @@ def test_who_waits_for_a_change_is_told_that_it_goes_on() -> None:
     request_id = cluster.ask_change(cluster.leader().id, "1234")
     cluster.run(0.25)
     assert cluster.client_replies[request_id] == [[b"\1"], [b"\1"]]
-    # Without a majority of the new members, the leader soon steps down.
+    # Without a majority, the leader soon steps down.
+    cluster.partition()
     cluster.run(1.0)
-    assert cluster.client_replies[request_id][2:] == [[b"\0", b"\xc0"]]
+    assert cluster.client_replies[request_id][-1] == [b"\0", b"\xc0"]
 
 
 def test_updates_that_were_collected_keep_their_indexes() -> None:
@@ -436,7 +443,7 @@ class TestStrangers:
             cluster.run_until(lambda: new.role == "leader", 6.0)
         cluster.run_until(lambda: lonely.members == f"{lonely.id}45")
 
-    def test_nobody_is_listened_to_who_has_not_introduced_himself(self) -> None:
+    def test_an_unknown_sender_needs_the_routing_id_of_a_peer(self) -> None:
         """See docs/protocol.md, "Elections and commits", 1."""
         cluster, lonely, four, rest = self.cut_off()
         cluster.crash("4", *(peer.id for peer in rest))
@@ -447,9 +454,7 @@ class TestStrangers:
         cluster.request(lonely.id, b"\10", append)
         cluster.run(0.01)
         assert cluster.client_replies.keys().isdisjoint([b"\7", b"\10"])
-        introduction = Protocols.INTRODUCTION.encode_request(INTRODUCTION, SECRET, "4")
-        cluster.request(lonely.id, b"\0", introduction)
-        cluster.request(lonely.id, b"\7", vote)
+        cluster.request(lonely.id, b"\7", vote, connection_to(lonely))
         cluster.run(0.01)
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (50, True)
@@ -459,9 +464,10 @@ class TestStrangers:
         leader = cluster.leader()
         follower, _ = others(cluster, leader)
         cluster.commit(b"x")
-        cluster.request(follower.id, b"\0", Protocols.INTRODUCTION.encode_request(INTRODUCTION, SECRET, "9"))
-        cluster.request(follower.id, b"\7", Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "9", 50, 99, 50))
-        cluster.request(follower.id, b"\10", Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, 0, 0, 0))
+        vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "9", 50, 99, 50)
+        cluster.request(follower.id, b"\7", vote, connection_to(follower))
+        append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, 0, 0, 0)
+        cluster.request(follower.id, b"\10", append, connection_to(follower))
         cluster.run(0.5)
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (1, False)
@@ -475,11 +481,10 @@ class TestStrangers:
         one.set_log(1, 1, 1)
         one.applied = one.entries()
         cluster.start("1")
-        cluster.request("1", b"\0", Protocols.INTRODUCTION.encode_request(INTRODUCTION, SECRET, "9"))
         entry = LogEntry(2, 50, EntryType.STATE, new_request_id(), b"x").to_bytes()
         for prev in ((2, 7), (1, 1)):
             append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, *prev, 3, [entry])
-            cluster.request("1", b"\7", append)
+            cluster.request("1", b"\7", append, connection_to(one))
             cluster.run(0.01)
         assert b"\7" not in cluster.client_replies
         assert (one.failure, one.terms(), one.term) == (None, [1, 1, 1], 1)
@@ -603,7 +608,7 @@ class TestComingBack:
             members = [each for each in cluster.peers.values() if each is not gone]
             known = leader.running.raft.configurations.current_index
             cluster.run_until(lambda: all(each.log.last_index >= known for each in members))  # noqa: B023
-            gone.log, gone.persistence = MemoryLog(), MemoryPersistence()
+            gone.wipe()
             invariants.forget(gone.id)
             cluster.start(gone.id)
             cluster.run(random.choice((0.0, 0.3, 1.0)))
@@ -615,6 +620,9 @@ class TestComingBack:
                     cluster.update(leader.id, b"update")
                 cluster.run(random.choice((0.01, 0.3, 1.0)))
             cluster.heal()
+            # Until it is admitted, it counts as a failed peer, and a change may be waiting for it.
+            cluster.run_until(lambda: gone.running.raft.is_admitted)  # noqa: B023
+            cluster.run(1.0)
             cluster.run_until(lambda: not cluster.leader().running.raft.is_changing)
             if cluster.leader().members != "".join(everybody):
                 cluster.change(everybody)

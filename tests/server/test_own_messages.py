@@ -387,7 +387,7 @@ def test_a_leader_that_may_be_zmq_raft_gets_no_updates() -> None:
     follower.peer.call_soon(lambda: follower.peer.running.receive_own(updates, 0.0, 0.0))
     follower.cluster.run(0.01)
     assert next(updates, None) is None
-    follower.cluster.inject("1", 0xFFFFFFFF, Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, "2", "", b""))
+    follower.cluster.inject("1", 0xFFFFFFFF, Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, "2", b"run"))
     follower.append(3, 2)
     assert follower.peer.running.takes_own
     assert [frames for *_, frames in follower.cluster.sent if frames[1] == UPDATES] == []

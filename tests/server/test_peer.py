@@ -446,30 +446,19 @@ def test_data_of_other_peers_is_refused(settings: Settings) -> None:
         build_peer(settings, persistence=lambda _: state)
 
 
-@pytest.mark.parametrize("lost", ["raft.pers", "log", "both"])
+@pytest.mark.parametrize("lost", ["raft.pers", "log"])
 def test_a_peer_that_has_lost_its_data_is_refused(settings: Settings, lost: str) -> None:
-    """Without its data, a peer has forgotten its votes and what it acknowledged (docs/faults.md, rows 28 and 36).
-
-    The peer can notice that only if the settings say that it has data.
-    """
+    """With half of its data, a peer has forgotten its votes or what it acknowledged (docs/faults.md, rows 28, 36)."""
     data = settings.data.directory
-    settings = dataclasses.replace(settings, data=dataclasses.replace(settings.data, must_exist=True))
-    with pytest.raises(
-        ConfigurationError, match=r"raft\.pers is missing, but data\.mustExist says that peer '1' has data"
-    ):
-        build_peer(settings)
-    with build_peer(dataclasses.replace(settings, data=dataclasses.replace(settings.data, must_exist=False))) as peer:
-        wait_for(lambda: peer.state == "leader", "its own election")
     with build_peer(settings) as peer:
-        wait_for(lambda: peer.state == "leader", "its own election")
-    if lost != "log":
-        (data / "raft.pers").unlink()
-    if lost != "raft.pers":
-        shutil.rmtree(data / "log")
-    before = sorted(data.rglob("*"))
-    with pytest.raises(ConfigurationError, match="is missing, "):
-        build_peer(settings)
-    assert sorted(data.rglob("*")) == before
+        wait_for(lambda: peer.engine.last_applied, "its first commit")
+    if lost == "log":
+        shutil.rmtree(data / lost)
+    else:
+        (data / lost).unlink()
+    for _ in range(2):  # The first attempt must leave nothing behind that lets the second one succeed.
+        with pytest.raises(ConfigurationError, match="delete the whole data directory"):
+            build_peer(settings)
 
 
 @pytest.mark.parametrize(

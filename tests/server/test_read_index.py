@@ -8,7 +8,6 @@ from support.virtual_cluster import SECRET, Peer, VirtualCluster
 from zmqraft.constants import READ_INDEX
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server import client_requests
-from zmqraft.storage import MemoryLog, MemoryPersistence
 
 
 class Reads:
@@ -150,7 +149,7 @@ def test_a_follower_that_has_lost_its_data_confirms_nothing() -> None:
     reads = Reads()
     wiped, other = reads.others()
     reads.cluster.crash(wiped.id, other.id)
-    wiped.log, wiped.persistence = MemoryLog(), MemoryPersistence()
+    wiped.roll_back()
     reads.cluster.start(wiped.id)
     reads.cluster.run(0.5)
     assert reads.leader.role == "leader"

@@ -12,7 +12,6 @@ from zmqraft.constants import CAPABILITIES, OWN_APPEND_SIZE_MAX, PACKED_APPEND
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, encode_uint, new_request_id
 from zmqraft.server.remote_peer import RemotePeer
-from zmqraft.storage import MemoryLog, MemoryPersistence
 
 
 def entry(index: int, term: int, data: bytes = b"x") -> bytes:
@@ -105,14 +104,14 @@ def test_a_peer_of_ours_gets_a_whole_batch_in_one_message() -> None:
 
 
 def test_messages_are_as_large_as_the_peer_can_handle_in_time() -> None:
-    peer, now = RemotePeer("2"), 0.0
+    peer, now = RemotePeer("2", 8192), 0.0
     peer.append_size_max = 1 << 30
 
     def answered_at(speed: float) -> int:
         """Return the size of messages after the peer has handled some at this speed, in bytes/s."""
         nonlocal now
         for _ in range(20):
-            peer.request([bytes(peer.append_size)], None, 0.14, now)
+            peer.request([b"entries"], None, 0.14, now, peer.append_size)
             now += peer.append_size / speed
             peer.close_requests(1, now)
         return peer.append_size
@@ -145,6 +144,7 @@ def test_a_packed_append_is_repeated_with_single_entries() -> None:
     cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in ids))
     assert {(other, PACKED_APPEND), (third, PACKED_APPEND)} <= set(types)
     cluster.foreign = {other}
+    cluster.link_lost(leader, other)
     cluster.heal()
     cluster.run(1.0)
     assert cluster.leader() is leader
@@ -180,14 +180,16 @@ def test_a_member_that_is_added_again_is_asked_at_once_whether_it_is_ours() -> N
 
 def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> None:
     """zmq-raft may have been started under the same id."""
-    cluster = VirtualCluster(2, election_timeout_min=1000, election_timeout_max=2000)
+    cluster = VirtualCluster(2, election_timeout_min=5000, election_timeout_max=6000)
     cluster.start()
     leader = cluster.leader()
     other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
     cluster.run(1.0)
     assert leader.running._calls.peers[other].append_size_max == OWN_APPEND_SIZE_MAX
     cluster.partition()
-    cluster.run(0.25)
+    cluster.run(2.0)
+    assert leader.running._calls.is_ours(other)
+    cluster.run(1.0)
     assert leader.role == "leader"
     assert not leader.running._calls.is_ours(other)
     cluster.heal()
@@ -390,7 +392,7 @@ class TestLinks:
         assert messages[-1] == messages[-2]
 
     def test_ids_rise_by_one_and_wrap_to_0(self) -> None:
-        link = RemotePeer("2")
+        link = RemotePeer("2", 8192)
         entries = EntryBatch.empty(1)
         assert link.request([b"?"], entries, 0.05, 0.0) == ([b"\1", b"?"], entries)
         assert link.deadline == 0.05
@@ -406,7 +408,7 @@ class TestLinks:
             assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
 
     def test_a_reply_answers_the_requests_before_it_as_well(self) -> None:
-        link = RemotePeer("2")
+        link = RemotePeer("2", 8192)
         for number in range(3):
             link.request([b"+"], None, 0.1, number / 100)
         assert [link.answered_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]
@@ -428,15 +430,18 @@ class TestLinks:
         cluster.run(7.0)
         assert len(cluster.sent) - before == pytest.approx(100, abs=3)
 
-    def test_requests_are_dropped_when_the_role_changes(self) -> None:
+    @pytest.mark.parametrize(("role", "expected"), [("leader", ["2", "3"]), ("candidate", [])])
+    def test_only_a_leader_reconnects_when_its_role_ends(self, role: str, expected: list[str]) -> None:
         cluster = VirtualCluster(3)
-        cluster.start("1")
-        cluster.run_until(lambda: cluster.peers["1"].role == "candidate")
-        cluster.run(0.01)
-        engine = cluster.peers["1"].running
+        cluster.peers["1"].set_log(1)
+        cluster.start("1", "2")
+        engine = cluster.leader().running
+        cluster.partition()
+        cluster.run_until(lambda: cluster.peers["1"].role == role)
+        cluster.run(0.1)
         engine.receive([b"p", b"\1", *append(99, 0, 0, 0)], cluster.now, cluster.wall)
         resets = [action.peer_id for action in engine.begin_turn(cluster.now, cluster.wall) if action.message is None]
-        assert sorted(resets) == ["2", "3"]
+        assert sorted(resets) == expected
 
 
 def test_a_follower_that_has_lost_its_data_is_not_asked_in_a_loop(caplog: pytest.LogCaptureFixture) -> None:
@@ -450,7 +455,7 @@ def test_a_follower_that_has_lost_its_data_is_not_asked_in_a_loop(caplog: pytest
     cluster.commit(b"before")
     wiped, other = (peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(wiped.id)
-    wiped.log, wiped.persistence = MemoryLog(), MemoryPersistence()
+    wiped.roll_back()
     cluster.start(wiped.id)
     cluster.run(1.0)
     cluster.commit(b"after")

@@ -9,6 +9,7 @@ import pytest
 from support.virtual_cluster import VirtualCluster
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT
 from zmqraft.protocol import new_request_id
+from zmqraft.server.peer_calls import _CAPABILITIES_ID
 from zmqraft.server.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
 
@@ -110,11 +111,8 @@ def test_a_leader_that_has_a_snapshot_in_the_place_of_the_update(cluster: Virtua
     go_on(cluster)
 
 
-def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(
-    cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(cluster: VirtualCluster) -> None:
     """If the answer to Capabilities takes too long, it sends the snapshot without the request ids, as to zmq-raft."""
-    monkeypatch.setattr("zmqraft.server.peer_calls._CAPABILITIES_PATIENCE", 0.0)
     leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(behind.id)
@@ -123,8 +121,11 @@ def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(
     leader.compact(leader.running.last_applied)
     del cluster.sent[:]
     cluster.start(behind.id)
-    cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index, 2.0)
+    cluster.change_reply = lambda _, frames: [b"lost"] if frames[0] == _CAPABILITIES_ID else frames
+    cluster.run(1.0)
     assert INSTALL_SNAPSHOT in {frames[1] for _, _, frames in cluster.sent}
+    cluster.change_reply = None
+    cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index, 2.0)
     assert (behind.log.find_request(request_id), behind.log.requests_forgotten_until) == (2, 0)
 
 

@@ -140,23 +140,6 @@ def test_a_full_file_is_replaced() -> None:
     assert not disk.open_paths
 
 
-def test_only_the_vote_outlives_a_deleted_file() -> None:
-    """It keeps a peer that has lost its log from starting as a new one (faults/test_lost_files.py)."""
-    disk = SimulatedDisk()
-    raft = RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"secret", fs=disk)
-    state = StatePersistence.open("/data/state.pers", fs=disk)
-    raft.update_vote(3, "2")
-    state.update(5)
-    for name in disk.listdir("/data"):
-        disk.unlink(f"/data/{name}")
-    raft.close()
-    state.close()
-    assert disk.listdir("/data") == ["raft.pers"]
-    raft = RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"secret", fs=disk)
-    assert (raft.current_term, raft.voted_for) == (3, "2")
-    raft.close()
-
-
 def test_a_new_file_on_request() -> None:
     disk = SimulatedDisk()
     state = StatePersistence.open("/data/state.pers", fs=disk)

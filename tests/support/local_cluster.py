@@ -13,9 +13,10 @@ from support.command import PATIENCE_S, free_ports
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
-from zmqraft.server.builder import build_peer
+from zmqraft.server.builder import build_peer, open_log, open_persistence
 from zmqraft.server.peer import ZmqRaft
 from zmqraft.server.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.survey import AdmissionRecord
 
 SECRET = b"sekret"
 #: Election timeouts for tests in which the leader must not change, not even on a slow disk.
@@ -50,6 +51,13 @@ def cluster_settings(directory: Path, size: int, *, keys: Path | None = None, **
         )
         for peer in peers
     ]
+
+
+def admitted(settings: Settings) -> Settings:
+    """Create the data of a peer as if the cluster were bootstrapped, so it needs no others. Return ``settings``."""
+    with contextlib.closing(open_log(settings)), contextlib.closing(open_persistence(settings)) as persistence:
+        persistence.update_admission(AdmissionRecord().encode())
+    return settings
 
 
 def key_of_peer(path: Path) -> Keys:

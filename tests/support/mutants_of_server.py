@@ -181,14 +181,14 @@ SERVER = (
                 Engine,
                 "finish_turn",
                 "self._write_unwritten()\n",
-                "self._write_unwritten()\n    self._follow_configuration()\n",
+                "self._write_unwritten()\n    self._follow_configuration(now)\n",
             ),
             changed(
                 recovery,
                 "recover_configurations",
-                "history = ConfigurationHistory(base, base_index)\n",
-                "history = ConfigurationHistory(base, base_index)\n"
-                "    if (stored_index or 0) > log.last_index:\n"
+                "context = log.snapshot.context\n",
+                "context = log.snapshot.context\n"
+                "    if (persistence.peers_index or 0) > log.last_index:\n"
                 "        raise CorruptionError('config not appended to the log')\n",
             ),
         ),
@@ -233,7 +233,7 @@ SERVER = (
         "24",
         both(
             changed(IncomingSnapshot, "take", "if chunk.offset != self._offset:", "if False:"),
-            changed(PeerRequests, "handle", "if key == self._last[0]:", "if False:"),
+            changed(PeerRequests, "_handle", "if key == self._last[0]:", "if False:"),
         ),
         f"{_INSTALL}::test_a_chunk_that_comes_twice_counts_once",
     ),

@@ -10,7 +10,7 @@ output, up to an empty line. Lines that begin with # are comments. Peers are nam
     start [A B ...]                   start these peers, or all; also after a crash
     add D AB                          create a new peer that is not a member. Its configuration file has A and B
     crash A                           A loses what it has not synced, its messages and its connections
-    wipe A                            A, which is down, loses its disk
+    rollback A                        A, which is down, gets the disk that it had right after the bootstrap
     timeout A                         the election timeout of A passes
     elapse A 70                       70 ms pass at A
     deliver A->B [2] [again] [anew]   deliver the first (or second ...) message from A to B. ``again``: keep a copy that
@@ -42,7 +42,6 @@ from support.scripted_cluster import Held, ScriptedCluster
 from support.virtual_cluster import SECRET, Peer
 from zmqraft import constants
 from zmqraft.protocol import EntryType, LogEntry, Protocols
-from zmqraft.storage import MemoryLog, MemoryPersistence
 
 _RULE = "----"
 
@@ -152,11 +151,11 @@ class Transcript:
         self._cluster.crash(self._peer(name).id)
         self._seen.pop(self._peer(name).id, None)
 
-    def _do_wipe(self, name: str) -> None:
+    def _do_rollback(self, name: str) -> None:
         peer = self._peer(name)
         if peer.engine is not None:
             raise ValueError("it is running")
-        peer.log, peer.persistence = MemoryLog(), MemoryPersistence()
+        peer.roll_back()
         self._invariants.forget(peer.id)
 
     def _do_timeout(self, name: str) -> None:

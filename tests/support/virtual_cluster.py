@@ -94,7 +94,7 @@ class Peer(SimulatedPeer):
         self.configured: list[str] | None = None
         self.wipe()
         if cluster.is_bootstrapped:
-            self.persistence.update_admission(AdmissionRecord(cluster_id=f"{id(cluster):016x}").encode())
+            self.roll_back()
         self.applied: list[LogEntry] = []
         #: How far its wall clock is ahead of the others, in seconds.
         self.clock_step = 0.0
@@ -106,6 +106,11 @@ class Peer(SimulatedPeer):
     def wipe(self) -> None:
         """Give a stopped peer an empty disk."""
         self.log, self.persistence = MemoryLog(clock=self.wall_seconds), MemoryPersistence()
+
+    def roll_back(self) -> None:
+        """Give a stopped peer the disk that it had right after the bootstrap. It cannot notice what it has lost."""
+        self.wipe()
+        self.persistence.update_admission(AdmissionRecord(cluster_id=self.cluster.cluster_id).encode())
 
     def _open(self) -> None:
         """The log and the state file are there."""
@@ -179,6 +184,8 @@ class VirtualCluster(ClusterBase[Peer]):
         self.limits.uncommitted_count_max = Limits.uncommitted_count_max
         self.now = 100.0
         self.is_bootstrapped = is_bootstrapped
+        #: The id of a bootstrapped cluster. Two clusters need different seeds to tell each other apart.
+        self.cluster_id = f"{seed:016x}"
         #: How far all wall clocks were set ahead, in seconds.
         self.wall_step = 0.0
         self.random = Random(seed)
