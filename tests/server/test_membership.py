@@ -11,7 +11,7 @@ import pytest
 
 from support.invariants import Invariants
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
-from zmqraft.constants import ABSENT
+from zmqraft.constants import ABSENT, OWN_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server.identities import NONCE_SIZE, routing_id
@@ -496,7 +496,7 @@ def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
     cluster = VirtualCluster(3, peer_msg_data_size=64)
     for peer_id in "456":
         cluster.add(peer_id, "123")
-    cluster.foreign = {"3"}
+    cluster.limits.append_size_max = 64
     cluster.start()
     cluster.commit(b"before")
     cluster.crash("3")
@@ -507,7 +507,7 @@ def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
         peer.compact(last)
     cluster.start("3")
     three = cluster.peers["3"]
-    cluster.run_until(lambda: sum(target == "3" and frames[1] == b"$" for _, target, frames in cluster.sent) > 5)
+    cluster.run_until(lambda: sum(to == "3" and frames[1] == OWN_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5)
     assert three.log.snapshot.index == 0
     cluster.change(ids)
     cluster.commit(b"after")

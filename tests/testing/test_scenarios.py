@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
 
 import pytest
@@ -185,8 +186,9 @@ def test_a_snapshot_is_installed_in_the_middle_of_everything() -> None:
 def test_a_power_cut_at_each_step_of_a_change(who: str) -> None:
     """The peer always starts, whichever of the log and the state file is ahead (docs/faults.md, row W8)."""
     cut = 0
-    for cut_after in range(12):
-        scenario = Scenario()
+    # The seed decides which unsynced writes survive.
+    for seed, cut_after in product(range(1, 5), range(12)):
+        scenario = Scenario(seed=seed)
         cluster = scenario.cluster
         leader = scenario.leader()
         cluster.add("4", ["1", "2", "3"])
@@ -205,7 +207,7 @@ def test_a_power_cut_at_each_step_of_a_change(who: str) -> None:
         scenario.update()
         cluster.run_until(scenario.all_applied)
         cut += bool(ended)
-    assert cut >= 6
+    assert cut >= 24
 
 
 def test_a_compaction_does_not_make_up_a_configuration() -> None:
