@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.requests import ClusterInfo, IdleTimeout
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import urls_with_keys
@@ -49,6 +49,8 @@ class Observation:
         self._source: str | None = None
         #: The urls of the current members by id. Those that the program knows may all leave.
         self._members: dict[str, str] = {}
+        #: What the cluster to which commands go has last said about itself.
+        self._cluster: ClusterInfo | None = None
         self._has_state = False
         self._lock = threading.Lock()
         #: (index, tie breaker, deadline, future): what waits until the entries up to there are applied.
@@ -172,6 +174,7 @@ class Observation:
         while not self._is_closed:
             if not self._has_state or node.failure is not None:
                 index, parts = await fetch_state(node, client, node.begin_rebuild())
+                await self._learn_members(client)
                 node.rebuild(index, parts)
                 self._has_state = True
             index = node.replica.index
@@ -188,7 +191,7 @@ class Observation:
             self._source = peer_id
             if frames:
                 node.apply(entries)
-                if entries.config_positions():
+                if index == 0 or entries.config_positions():  # The first commit settles the cluster id.
                     await self._learn_members(client)
             else:
                 self._fail_overdue()
@@ -208,6 +211,14 @@ class Observation:
     async def _learn_members(self, client: Connection) -> None:
         info = await self._node.runner.result(client.submit_config(deadline_s=_PATIENCE))
         self._members = urls_with_keys(info.peers, self._node.peers)
+        known = self._cluster or info
+        if known.cluster_id in (None, info.cluster_id):
+            self._cluster = info
+        elif info.cluster_id is not None and {*info.peers} == {*known.peers}:
+            # The same members have bootstrapped again, and a client never switches to another cluster id.
+            self._cluster, previous = info, self._client
+            self._client = self._node.runner.connect_to_leader(self._node.peers, self._node.secret)
+            previous.close()
 
     # --- what only members do -----------------------------------------------------------------------------------------
 
