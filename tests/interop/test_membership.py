@@ -82,10 +82,11 @@ def test_the_doctor_knows_why_zmq_raft_cannot_join_a_cluster_with_consumers(modu
 
 @pytest.mark.parametrize("kind", BOTH)
 def test_a_peer_far_behind_gets_a_snapshot(modules: Path, tmp_path: Path, kind: str) -> None:
-    """Two peers of one kind have compacted their logs before the third, of the other kind, starts."""
+    """Two peers of one kind have compacted their logs while the third, of the other kind, was down."""
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 2 * kind + other(kind), start=False))
-        cluster.start("1", "2")
+        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 2 * kind + other(kind)))
+        cluster.wait_caught_up()
+        cluster.stop("3")
         writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
         writers.write(200)
         index = cluster.wait_caught_up()
