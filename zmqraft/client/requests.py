@@ -417,7 +417,7 @@ class LogInfoRequest(Request):
     __slots__ = ()
 
     def __init__(self, secret: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
-        frames = Protocols.REQUEST_LOG_STATUS.encode_request(REQUEST_LOG_INFO, secret, True)
+        frames = Protocols.REQUEST_LOG_STATUS.encode_request(REQUEST_LOG_INFO, secret, "")
         super().__init__([b"", *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:

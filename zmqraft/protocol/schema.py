@@ -209,11 +209,11 @@ class Protocols:
     )
     #: Our own: RequestLogInfo from one of our clients. zmq-raft ignores the last frame of the request, and leaves out
     #: the added ones of the reply: a map of the consumers and their indexes, and why the log cannot be compacted yet.
-    #: The latter is missing if the log can be compacted.
+    #: The latter is missing if the log can be compacted. A client's ``peer_id`` is empty.
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
-        "is_ours:bool? peer_id:string?",
+        "peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint consumers:json? waits_for:string?",
     )
@@ -221,7 +221,7 @@ class Protocols:
     POLL: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
-        "is_ours:bool? peer_id:string?",
+        "peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint record:string? copied_size:uint? is_caught_up:bool?",
     )

@@ -527,9 +527,9 @@ class ClientRequests:
         self._reply(identity, message_id, Protocols.REQUEST_CONFIGURATION.encode_response(*values))
 
     def _request_log_info(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        _, _, is_ours, peer_id = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
+        _, _, peer_id = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
         raft = self._raft
-        status = (dict(raft.configuration.consumers), self.compaction_waits_for) if is_ours else ()
+        status = (dict(raft.configuration.consumers), self.compaction_waits_for) if peer_id == "" else ()
         reply = (Protocols.POLL if peer_id else Protocols.REQUEST_LOG_STATUS).encode_response(
             raft.is_leader,
             raft.known_leader_id,

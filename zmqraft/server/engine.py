@@ -467,9 +467,8 @@ class Engine:
     def _report_stranger(self, frames: Sequence[bytes], now: float) -> None:
         """Log who sends a wrong secret: once an hour for each peer, and once an hour for all clients together."""
         # Where a peer states its id. One without data sends nothing but polls.
-        names = frames[_FRAMES_MIN:] if PeerRequests.is_peer_type(frames[2]) else ()
-        if frames[2] == constants.REQUEST_LOG_INFO:
-            names = frames[_FRAMES_MIN + 1 :]
+        has_id = PeerRequests.is_peer_type(frames[2]) or frames[2] == constants.REQUEST_LOG_INFO
+        names = frames[_FRAMES_MIN:] if has_id else ()
         if not names and is_peer_connection(frames[0]):
             return
         stranger = b"".join(names[:1])[:_NAME_SIZE_MAX].decode(errors="replace")

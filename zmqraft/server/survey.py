@@ -97,7 +97,7 @@ class Survey:
 
     def __init__(self, peer_id: str, secret: bytes) -> None:
         self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
-        self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, False, peer_id)
+        self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, peer_id)
         self.reports: dict[str, Report] = {}
         #: The number of the latest round.
         self.round = 0
