@@ -58,8 +58,7 @@ class ClusterInfo:
     """What a peer knows about its cluster.
 
     ``leader_id`` is None if the peer knows no leader. ``peers`` are all members, as (id, url). With keys, the urls
-    contain those of the members. ``cluster_id`` is None if the peer was not asked for it, does not know it, or runs
-    zmq-raft.
+    contain those of the members. ``cluster_id`` is None if the peer does not know it yet, or runs zmq-raft.
     """
 
     is_leader: bool
@@ -390,13 +389,14 @@ class _Query(Request):
         super().__init__([b"", *self.protocol.encode_request(self.message_type, secret)], sink, deadline)
 
 
-class ClusterInfoRequest(_Query):
+class ClusterInfoRequest(Request):
     """RequestConfig. The result is a `ClusterInfo`."""
 
     __slots__ = ()
 
-    protocol = Protocols.REQUEST_CONFIG
-    message_type = REQUEST_CONFIG
+    def __init__(self, secret: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
+        frames = Protocols.REQUEST_CONFIGURATION.encode_request(REQUEST_CONFIG, secret, False)
+        super().__init__([b"", *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
         info = decode_cluster_info(frames)
