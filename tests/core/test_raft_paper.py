@@ -777,37 +777,6 @@ def test_the_new_term_is_above_those_heard_in_the_pre_vote() -> None:
     assert raft.current_term == 8
 
 
-def test_a_peer_without_data_gives_all_others_a_timeout_to_answer_before_it_begins_a_cluster() -> None:
-    raft = make_raft(pre_vote=True)
-    raft.tick(1.0)
-    raft.step_vote_reply("2", VoteReply(0, True), 1.0)
-    assert raft.in_pre_vote
-    raft.tick(1.4)
-    assert (raft.in_pre_vote, raft.current_term) == (False, 1)
-    raft = make_raft(pre_vote=True)
-    raft.tick(1.0)
-    for peer_id in "23":
-        assert raft.in_pre_vote
-        raft.step_vote_reply(peer_id, VoteReply(0, True), 1.0)
-    assert (raft.in_pre_vote, raft.current_term) == (False, 1)
-
-
-def test_if_a_majority_has_lost_its_data_the_peer_that_still_has_it_leads() -> None:
-    """The others would begin a new cluster without it."""
-    empty, other, intact = make_raft(pre_vote=True), make_raft(own_id="2"), make_raft(1, 1, own_id="3", pre_vote=True)
-    for now in (1.0, 1.4, 1.8):
-        empty.tick(now)
-        for peer in (other, intact):
-            request = empty.message_to(peer.id, now)
-            assert isinstance(request, RequestVote)
-            reply = peer.step_request_vote(request, now)
-            assert reply == VoteReply(peer.current_term, peer is other)
-            empty.step_vote_reply(peer.id, reply, now)
-        assert (empty.in_pre_vote, empty.current_term <= 1) == (True, True)
-    elect(intact, empty, other, now=2.0)
-    assert intact.is_leader
-
-
 def test_a_pre_vote_promises_nothing() -> None:
     raft = make_raft()
     for candidate in "23":

@@ -507,7 +507,9 @@ def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
         peer.compact(last)
     cluster.start("3")
     three = cluster.peers["3"]
-    cluster.run_until(lambda: sum(to == "3" and frames[1] == OWN_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5)
+    cluster.run_until(
+        lambda: sum(to == "3" and frames[1] == OWN_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5
+    )
     assert three.log.snapshot.index == 0
     cluster.change(ids)
     cluster.commit(b"after")
