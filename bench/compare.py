@@ -142,6 +142,7 @@ class System(Measured):
                 stack.enter_context(Process(command, self.directory / f"{number}.out", environment=self.environment))
                 for number, command in enumerate(self.commands())
             ]
+            await asyncio.wait_for(self.bootstrap(), _START_TIMEOUT_S)
             leader = await _leader(self, servers)
             async with self.client((leader + 1) % 3) as put:
                 await _first(put, servers)
@@ -149,6 +150,9 @@ class System(Measured):
                     times_s, elapsed_s = await _repeat(put, coroutines, seconds)
                     result.add(coroutines, len(times_s) / elapsed_s, median(times_s) * 1000)
                 await _lose(put, servers[await _leader(self, servers)], result)
+
+    async def bootstrap(self) -> None:
+        """Do what the servers need to elect their first leader."""
 
     @abc.abstractmethod
     def commands(self) -> list[list[str]]:
@@ -234,6 +238,11 @@ class Embedded(System):
 class ZmqRaftPeer(Embedded, ZmqRaftClient):
     name = "zmqraft"
     kind = "zmqraft"
+
+    async def bootstrap(self) -> None:
+        """Take part in the first start, which needs every peer, and leave so that another one leads."""
+        async with self.client(2):
+            pass
 
     @contextlib.asynccontextmanager
     async def client(self, server: int) -> AsyncIterator[Put]:
