@@ -83,7 +83,9 @@ NOT_SIMULATED = frozenset(
         "a commit notice commits entries that were not compared",
         "a follower accepts a second leader in one term",
         "writes continue after a failed one",
-        # The simulator loses no disks and exchanges no state files.
+        # The simulator sends no malformed messages.
+        "a malformed message stops the peer",
+        # The simulator rolls back no disks and exchanges no state files.
         "a leader keeps sending to a follower that has lost its data",
         "a follower that has lost its data counts for commits",
         "a follower that has lost its data confirms reads",

@@ -227,7 +227,9 @@ def test_a_compaction_does_not_make_up_a_configuration() -> None:
             del frames[10:]
         return is_reply or frames[1] != CAPABILITIES
 
+    cluster.run_until(lambda: behind.running.raft.is_admitted)
     cluster.network.filter = as_foreign
+    cluster.network.routing_id = lambda source, target: None
     cluster.power_cut(behind.id)
     for new in ("4", "5"):
         cluster.add(new, ["1", "2", "3"])

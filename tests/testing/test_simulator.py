@@ -229,8 +229,15 @@ class TestDisk:
         assert disk.pread(disk.open("/f"), 512, 0).strip(b"\0") == b""
 
 
+def links_only(seed: int = 1) -> SimulatedCluster:
+    """Return a cluster whose links work although its two peers do not run."""
+    cluster = SimulatedCluster(2, seed)
+    cluster.network.routing_id = lambda source, target: None
+    return cluster
+
+
 def test_links_keep_the_order_within_a_connection() -> None:
-    cluster = SimulatedCluster(2, seed=3)
+    cluster = links_only(seed=3)
     network = cluster.network
     network.delay_max = 0.1
     arrived: list[bytes] = []
@@ -250,7 +257,7 @@ def test_links_keep_the_order_within_a_connection() -> None:
 
 
 def test_a_cut_holds_messages_back_until_it_ends() -> None:
-    cluster = SimulatedCluster(2)
+    cluster = links_only()
     arrived: list[bytes] = []
     cluster.network._on_request = lambda target, frames: arrived.append(frames[1])
     cluster.partition(["1"], ["2"])
@@ -263,7 +270,7 @@ def test_a_cut_holds_messages_back_until_it_ends() -> None:
 
 
 def test_a_slow_link_is_slow_one_way_and_keeps_the_order() -> None:
-    cluster = SimulatedCluster(2)
+    cluster = links_only()
     network = cluster.network
     arrived: list[tuple[str, bytes, float]] = []
     network._on_request = lambda target, frames: arrived.append((target, frames[1], round(cluster.now, 1)))
