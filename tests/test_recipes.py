@@ -146,9 +146,9 @@ def test_a_job_that_was_missed(programs: Programs) -> None:
     """It runs when a host takes over."""
     added = ("name, now, revision=0", "name, datetime(2020, 1, 1, tzinfo=UTC), revision=0")
     write(programs, "scheduler.py", ('minute="*"', 'year="2021"'), added)
-    for peer in "ab":
+    for peer in "abc":
         programs.start(peer, "scheduler.py", peer)
-    wait_for(lambda: any("report written" in programs.lines(peer) for peer in "ab"), "the report of 2021")
+    wait_for(lambda: any("report written" in programs.lines(peer) for peer in "abc"), "the report of 2021")
 
 
 def test_a_job_queue(programs: Programs) -> None:

@@ -22,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft
 from support.command import PATIENCE_S, free_ports, running_peer, write_config
-from support.local_cluster import PATIENT, cluster_settings, running_cluster, wait_for
+from support.local_cluster import PATIENT, admitted, cluster_settings, running_cluster, wait_for
 from zmqraft import Replicated, command
 from zmqraft.monitor import PeerCollector
 from zmqraft.monitor import source as source_module
@@ -133,7 +133,7 @@ def test_commands_are_counted_by_name_and_outcome(tmp_path: Path) -> None:
 
 
 def test_a_peer_without_a_majority_lives_but_is_not_ready(tmp_path: Path) -> None:
-    settings = cluster_settings(tmp_path, 3)
+    settings = [admitted(each) for each in cluster_settings(tmp_path, 3)]
     with build_peer(settings[0]) as peer, served(lambda: peer) as url:
         assert get(f"{url}/livez") == (200, "ok\n")
         assert get(f"{url}/readyz") == (

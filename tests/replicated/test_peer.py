@@ -433,12 +433,16 @@ def test_a_new_peer_without_members_says_what_is_missing(tmp_path: Path, caplog:
     bind = f"127.0.0.1:{free_ports(1)[0]}"
     with Peer("d", addresses(), Shop(), data=tmp_path, secret=SECRET, bind=bind, wait=False):
         wait_for(lambda: caplog.messages, "a message")
-        assert caplog.messages[0].startswith("d: waiting for the members; if they run, add this peer")
+        assert caplog.messages[0].endswith("is joining: waiting for a leader; no response from a, b, c")
 
 
 def test_a_peer_alone_says_what_is_missing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    shop = Shop()
-    with Peer("a", addresses(), shop, data=tmp_path, secret=SECRET, wait=False) as peer:
+    shop, urls = Shop(), addresses()
+    with contextlib.ExitStack() as stack:
+        for peer_id in "cba":
+            stack.enter_context(Peer(peer_id, urls, Shop(), data=tmp_path, secret=SECRET, wait=peer_id == "a"))
+    caplog.clear()
+    with Peer("a", urls, shop, data=tmp_path, secret=SECRET, wait=False) as peer:
         wait_for(lambda: caplog.messages, "a message")
         assert caplog.messages == ["a: waiting for a majority; b and c are not responding"]
         assert not peer.ready

@@ -82,7 +82,7 @@ def test_the_first_program(tmp_path: Path) -> None:
     with contextlib.closing(Program(tmp_path, source)) as counter:
         counter.run("a")
         wait_for(lambda: counter.lines("a"), "a message")
-        assert counter.lines("a") == ["a: waiting for a majority; b and c are not responding"]
+        assert counter.lines("a")[0].startswith("a has started without data and is bootstrapping: waiting for b, c")
         counter.run("b")
         counter.run("c")
         for name in "abc":

@@ -166,7 +166,7 @@ class TestTwoAppendsUnderWay:
         assert len(progress.pending) == 2
         running = cluster.peers[leader].running
         dropped = running.dropped["late reply"]
-        running._calls.peers[other].deadline = cluster.now
+        running._calls.peers[other].lost(cluster.now)
         cluster.request(leader, b"\1", [b"^", SECRET])
         cluster.run(0.015)
         # The leader now sends one entry at a time, starting after the acknowledged ones.

@@ -48,6 +48,8 @@ def test_only_fs_touches_files() -> None:
                 continue
             else:
                 continue
+            if (path.name, names) == ("_request_index.py", ["time"]):
+                continue  # only the default of its parameter ``clock``
             for name in names:
                 inward = name.split(".")[:2] in (
                     ["zmqraft", part]
