@@ -146,17 +146,20 @@ def test_a_job_that_was_missed(programs: Programs) -> None:
     """It runs when a host takes over."""
     added = ("name, now, revision=0", "name, datetime(2020, 1, 1, tzinfo=UTC), revision=0")
     write(programs, "scheduler.py", ('minute="*"', 'year="2021"'), added)
-    for peer in "abc":
+    for peer in PEERS:
         programs.start(peer, "scheduler.py", peer)
-    wait_for(lambda: any("report written" in programs.lines(peer) for peer in "abc"), "the report of 2021")
+    wait_for(lambda: any("report written" in programs.lines(peer) for peer in PEERS), "the report of 2021")
 
 
 def test_a_job_queue(programs: Programs) -> None:
     """The jobs of workers that die or hang are done by others."""
     take = 'print("took", text), time.sleep(0 if me == "c" else 3600)'
-    write(programs, "job_queue.py", ("minutes=1", "seconds=3"), ("time.sleep(1)", take))
-    for peer in "ab":
+    ready = ("as peer:", 'as peer:\n        print("ready")')
+    write(programs, "job_queue.py", ("minutes=1", "seconds=3"), ("time.sleep(1)", take), ready)
+    for peer in PEERS:
         programs.start(peer, "job_queue.py", peer)
+    programs.wait_for_lines("c", "ready")
+    programs.kill("c")
     adding = programs.start("adding", "job_queue.py").stdin
     assert adding is not None
     adding.write(b"1\n2\n3\n4\n")
@@ -171,7 +174,7 @@ def test_a_job_queue(programs: Programs) -> None:
 
 def test_a_service_registry(programs: Programs) -> None:
     write(programs, "service_registry.py", ("address),", "address, ttl_s=1),"))
-    services = {"search-a": "8001", "web-a": "8002", "search-b": "8003"}
+    services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
     for name, port in services.items():
         service, host = name.split("-")
         programs.start(name, "service_registry.py", host, service, port)
@@ -187,7 +190,7 @@ def test_orders_are_written_once(programs: Programs) -> None:
     expected = [f"order {number}" for number in range(6)]
     # The first consumer crashes when it has written orders, but has not confirmed them.
     write(programs, "orders_to_sqlite.py", ("observer.apply(orders.remove, [*new])", "sys.exit(2)"))
-    shops = [programs.start(peer, "orders_to_sqlite.py", peer) for peer in "ab"]
+    shops = [programs.start(peer, "orders_to_sqlite.py", peer) for peer in PEERS]
 
     def order(texts: list[str]) -> None:
         for number, text in enumerate(texts):
