@@ -756,6 +756,7 @@ class Engine:
             or self._identities.cluster_id != self._identities.bound_cluster_id
             or (raft.leader_id is not None and raft.leader_id not in raft.configuration)
             or (raft.is_leader and (raft.is_changing or raft.is_removed or raft.leaving))
+            or (self._survey.reports and not raft.commits_in_term)  # A promotion may follow the first commit.
             or clients.config_updates.deadline < math.inf
         ):
             return -math.inf
