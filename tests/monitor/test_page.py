@@ -15,8 +15,9 @@ import pytest
 
 from support.browser import CHROMIUM, Page, open_page
 from support.command import PATIENCE_S, free_ports, running_peer, write_config
-from support.local_cluster import wait_for
+from support.local_cluster import admitted, wait_for
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.server.config_file import load_settings
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 
@@ -89,6 +90,8 @@ def test_the_page_says_that_there_is_no_leader(tmp_path: Path) -> None:
     ports, (www,) = free_ports(3), free_ports(1)
     peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("abc", ports, strict=True)]
     url = f"http://127.0.0.1:{www}"
-    with running_peer(write_config(tmp_path, peers), "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
+    config = write_config(tmp_path, peers)
+    admitted(load_settings(config, id="a"))
+    with running_peer(config, "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
         page.wait_for("There is no leader", "1 of 3 peers answer")
         take_screenshots(page, "no-leader")

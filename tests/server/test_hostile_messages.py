@@ -14,13 +14,14 @@ from zmq.utils.monitor import recv_monitor_message
 
 from support.command import PATIENCE_S, free_ports, running_peer, write_config
 from support.hostile import RawConnection, hostile_frame, hostile_messages
-from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, running_cluster, wait_for
 from support.process import resident_kib
 from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import new_request_id
 from zmqraft.server.builder import build_peer
+from zmqraft.server.config_file import load_settings
 
 COUNT = 3000
 #: How much memory 3,000 more messages may leave behind. That is a third of what they contain, but more than noise.
@@ -223,6 +224,8 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
     ports = free_ports(3)
     peers = [[str(number), f"tcp://127.0.0.1:{port}"] for number, port in enumerate(ports, 1)]
     config = write_config(tmp_path, peers, secret=SECRET.decode())
+    for peer_id in "12":
+        admitted(load_settings(config, id=peer_id))
     hostile = HostilePeer(peers[2][1])
     hostile.start()
     try:
