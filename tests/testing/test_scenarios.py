@@ -62,6 +62,15 @@ def test_what_is_acknowledged_outlives_a_power_cut_of_all(size: int, background:
             assert log[index - 1].request_id == request_id
 
 
+def test_a_data_directory_that_was_never_synced_survives_a_power_cut() -> None:
+    """An operator has made the directory, or a first start that ended before its sync."""
+    disk = SimulatedDisk()
+    disk.mkdir("/data")
+    disk.mkdir("/data/a")
+    RaftPersistence.open("/data/a/raft.pers", peer_id="a", cluster=b"", fs=disk).update_vote(1, "b")
+    assert RaftPersistence.open("/data/a/raft.pers", peer_id="a", cluster=b"", fs=disk.crash()).voted_for == "b"
+
+
 def test_a_failed_sync_stops_the_peer() -> None:
     """The sync is not repeated, and it acknowledges nothing (docs/faults.md, rows 45 and W13 to W15)."""
     scenario = Scenario()

@@ -10,6 +10,7 @@ all values replaces the old one instead.
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Mapping
 from pathlib import PurePath
@@ -106,6 +107,17 @@ class FilePersistence(FailStop):
         # Sync an existing file, too: an earlier process may have been killed before it did.
         self._fs.fdatasync(self._handle)
         self._fs.sync_directory(folder)
+        if self._always_durable and not self._size:
+            self._sync_parents(folder)
+
+    def _sync_parents(self, folder: str) -> None:
+        """Make a new data directory durable. Whoever has created it may not have."""
+        for parent in PurePath(folder).parents:
+            try:
+                self._fs.sync_directory(str(parent))
+            except OSError as error:
+                if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS):
+                    raise
 
     def _load(self, content: bytes) -> None:
         for found in read_records(self.path, content, self._fields, self._always_durable):
