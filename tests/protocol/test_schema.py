@@ -35,7 +35,6 @@ REQUESTS = {
     "CAPABILITIES": (b"zmqraft", b"secret", "01", b"a run id"),
     "COMMIT_NOTICE": (b"zmqraft.commit", b"secret", "id", 7, 1234),
     "OWN_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4, ["02"]),
-    "CONFIGURED_INSTALL_SNAPSHOT": (b"$", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 7, [["01", "tcp://a:1"]]),
     "PING": (b"zmqraft.ping", b"secret", "01", 5, 77),
     "FRAGMENT": (b"zmqraft.fragment", b"secret", "01", 5, b"id", 0, 10, b"01234"),
     "BOOTSTRAP": (b"zmqraft.bootstrap", b"secret"),
@@ -135,7 +134,6 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
     required = {
         "APPEND_ENTRIES": 7,
         "CAPABILITIES": 2,
-        "CONFIGURED_INSTALL_SNAPSHOT": 9,
         "OWN_INSTALL_SNAPSHOT": 10,
         "POLL": 2,
         "PRE_VOTE": 6,
@@ -295,7 +293,6 @@ def test_message_types_are_those_of_the_constants() -> None:
             what_zmq_raft_sees = {
                 "POLL": "REQUEST_LOG_INFO",
                 "PRE_VOTE": "REQUEST_VOTE",
-                "CONFIGURED_INSTALL_SNAPSHOT": "INSTALL_SNAPSHOT",
                 "REQUEST_CONFIGURATION": "REQUEST_CONFIG",
                 "REQUEST_LOG_STATUS": "REQUEST_LOG_INFO",
                 "REQUEST_PACKED_ENTRIES": "REQUEST_ENTRIES",

@@ -225,6 +225,20 @@ class TestGrowth:
         cluster.commit(b"second")
         assert data(cluster.leader()) == [b"first", b"second"]
 
+    def test_a_promotion_that_was_truncated_is_repeated(self) -> None:
+        cluster, peers = running()
+        for peer in peers:
+            restart(peer, listing="1234")
+        cluster.commit(b"second")
+        leader, four = cluster.leader(), cluster.add("4", "1234")
+        cluster.start("4")
+        cluster.run_until(lambda: " " in leader.members)
+        cluster.partition([leader.id, "4"], set("123") - {leader.id})
+        cluster.run(3.0)
+        assert (four.members, cluster.leader().members) == ("123 1234", "123")
+        cluster.heal()
+        cluster.run_until(lambda: all(peer.members == "1234" for peer in cluster.alive), 5.0)
+
     def test_a_list_neither_removes_members_nor_adds_absent_peers(self) -> None:
         cluster, peers = running()
         for peer in peers:

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from support.virtual_cluster import SECRET, Peer, VirtualCluster
-from zmqraft.constants import CAPABILITIES
+from zmqraft.constants import CAPABILITIES, PING
 from zmqraft.protocol import Protocols
 from zmqraft.server.identities import routing_id
 
@@ -130,3 +130,14 @@ def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader() -> None:
     last = cluster.commit(b"second")
     cluster.run_until(lambda: follower.running.last_applied >= last)
     assert cluster.leader() is leader
+
+
+def test_a_leader_ignores_the_pings_of_a_former_member() -> None:
+    """After ``zmqraft recover``, a response would lift the old members into the survivor's term."""
+    cluster = VirtualCluster(1)
+    cluster.start()
+    cluster.commit(b"first")
+    ping = Protocols.PING.encode_request(PING, SECRET, "2", 0, 1)
+    cluster.request("1", b"\7", ping, routing_id(bytes(8), "1", ""))
+    cluster.run(0.1)
+    assert b"\7" not in cluster.client_replies

@@ -138,15 +138,6 @@ class Protocols:
         " chunk:bytes",
         "term:uint byte_offset:uint?",
     )
-    #: Our own: InstallSnapshot with the configuration at the snapshot's index, for a peer that may be ours. zmq-raft
-    #: ignores the last two frames.
-    CONFIGURED_INSTALL_SNAPSHOT: Final = FramesProtocol(
-        "InstallSnapshot",
-        constants.INSTALL_SNAPSHOT,
-        "leader_id:string term:uint last_included_index:uint last_included_term:uint byte_offset:uint total_size:uint"
-        " chunk:bytes peers_index:uint? peers:json?",
-        "term:uint byte_offset:uint?",
-    )
     REQUEST_UPDATE: Final = FramesProtocol(
         "RequestUpdate",
         constants.REQUEST_UPDATE,

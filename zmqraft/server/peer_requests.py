@@ -130,7 +130,8 @@ class PeerRequests:
             return self._capabilities(frames)
         if frames[0] == constants.PING:
             _, _, leader_id, term, token = Protocols.PING.decode_request(frames)
-            self._heartbeat(identity, leader_id, term, now)
+            if not self._heartbeat(identity, leader_id, term, now) and leader_id not in self._raft.configuration:
+                return None
             return Protocols.PING.encode_response(self._raft.current_term, token)
         if len(message_id) > MESSAGE_ID_SIZE_MAX:
             raise RemoteProtocolError(f"the message id of a peer must have 1 to 3 bytes, not {len(message_id)}")

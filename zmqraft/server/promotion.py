@@ -15,7 +15,7 @@ from zmqraft.core.raft import Raft
 from zmqraft.server.config_updates import ChangeRefusedError, change_to
 from zmqraft.server.identities import Identities, Rejection
 from zmqraft.server.settings import Settings
-from zmqraft.server.survey import RECENT, Survey
+from zmqraft.server.survey import RECENT, Report, Survey
 
 __all__ = ["Promotion"]
 
@@ -23,6 +23,12 @@ __all__ = ["Promotion"]
 _GRACE_PERIOD = 1.0
 #: Otherwise it is refused after this many seconds.
 _TIMEOUT = 8.0
+
+
+def _is_ready(peer_id: str, report: Report) -> bool:
+    # After a promotion that was never committed, the peer takes itself for a member, and no longer copies the log.
+    was_promoted = peer_id in report.configuration and peer_id not in report.configuration.voters[0]
+    return report.record.is_admitted and (report.is_caught_up or was_promoted)
 
 
 class Promotion:
@@ -66,7 +72,7 @@ class Promotion:
         raft = self._raft
         if not self._survey.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
             return None
-        ready = {id for id, each in self._survey.recent(now).items() if each.record.is_admitted and each.is_caught_up}
+        ready = {id for id, each in self._survey.recent(now).items() if _is_ready(id, each)}
         if added := [(peer_id, url) for peer_id, url in self._new_listed().items() if peer_id in ready]:
             # The list may contradict the members, for example by giving the url of one to a new id.
             with contextlib.suppress(ChangeRefusedError):

@@ -18,7 +18,7 @@ from typing import Any
 from zmqraft import constants
 from zmqraft.api import LogBase, SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import InvariantError, RemoteProtocolError
-from zmqraft.protocol import ABSENT, Protocols
+from zmqraft.protocol import Protocols
 from zmqraft.storage.snapshot_context import encode_context, parse_context
 
 #: The context of a snapshot is kept in memory until it is complete. It has 20 bytes per request id, so 50 million fit.
@@ -52,8 +52,6 @@ class OutgoingSnapshot:
         context = snapshot.context
         forgotten_until = max(context.requests_forgotten_until, requests_forgotten_until)
         self._context = encode_context(replace(context, requests_forgotten_until=forgotten_until)) if is_own else b""
-        # A peer that is not known to be ours may still be ours, and must not lose its configuration.
-        self._configuration = () if context.peers is None else (context.peers_index, context.peers)
         # Four offsets: up to where the peer has acknowledged the data, where the next chunk begins, up to where data
         # was ever sent, and where each outstanding chunk ends.
         self._acknowledged = 0
@@ -99,8 +97,8 @@ class OutgoingSnapshot:
         self._next += len(chunk)
         self._sent = max(self._sent, self._next)
         self._ends.append(self._next)
-        protocol = Protocols.OWN_INSTALL_SNAPSHOT if self.is_own else Protocols.CONFIGURED_INSTALL_SNAPSHOT
-        own = (len(self._context), sorted(removed)) if self.is_own else self._configuration
+        protocol = Protocols.OWN_INSTALL_SNAPSHOT if self.is_own else Protocols.INSTALL_SNAPSHOT
+        own = (len(self._context), sorted(removed)) if self.is_own else ()
         return protocol.encode_request(
             protocol.message_type,
             secret,
@@ -173,7 +171,7 @@ class OutgoingSnapshot:
 class Chunk:
     """A decoded InstallSnapshot or OwnInstallSnapshot request.
 
-    InstallSnapshot has no `context_size`, but it may have the configuration at the index of the snapshot.
+    InstallSnapshot has no `context_size`. A learner adds what it knows of the context.
     """
 
     leader_id: str
@@ -197,11 +195,9 @@ class Chunk:
         Raises RemoteProtocolError if it does not decode, or if its numbers contradict each other.
         """
         is_own = frames[0] == constants.OWN_INSTALL_SNAPSHOT
-        if is_own:
-            chunk = cls(*Protocols.OWN_INSTALL_SNAPSHOT.decode_request(frames)[2:])
-        else:
-            _, _, *head, index, peers = Protocols.CONFIGURED_INSTALL_SNAPSHOT.decode_request(frames)
-            chunk = replace(cls(*head), configuration=None if peers is ABSENT else (index, peers))
+        chunk = cls(
+            *(Protocols.OWN_INSTALL_SNAPSHOT if is_own else Protocols.INSTALL_SNAPSHOT).decode_request(frames)[2:]
+        )
         if not (chunk.index >= 1 and 1 <= chunk.index_term <= chunk.term):
             raise RemoteProtocolError(
                 f"a snapshot cannot have index {chunk.index} and term {chunk.index_term} in a message of term "
