@@ -60,6 +60,8 @@ class AdmissionRecord:
             return cls()
         try:
             value = json.loads(text)
+            # JSON can escape lone surrogates, which no other message could carry.
+            json.dumps(value, ensure_ascii=False).encode()
         except (ValueError, RecursionError):
             value = None
         match value:
