@@ -18,6 +18,7 @@ import threading
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
+from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
 from zmqraft.server.peer_calls import PeerCalls
@@ -83,17 +84,18 @@ class LeadershipTransfer:
 
     def choose_target(self, now: float) -> bool:
         """Return whether a peer can take over now. The engine then tells all our own peers about `target_id`."""
+        # The match index alone is not enough: it stays the same when a follower loses its disk.
         candidates = [
-            (progress.match, peer_id)
+            peer_id
             for peer_id, progress in self._raft.progress.items()
-            if peer_id in self._wanted and self._calls.is_ours(peer_id)
+            if peer_id in self._wanted
+            and self._calls.is_ours(peer_id)
+            and (progress.state, progress.match) == (ProgressState.REPLICATE, self._raft.log.last_index)
+            and not self._calls.peers[peer_id].outstanding
         ]
         if self.is_silent or not candidates:
             return False
-        match, target_id = max(candidates)
-        if match < self._raft.log.last_index or self._calls.peers[target_id].outstanding:
-            return False
-        self.target_id = target_id
+        self.target_id = max(candidates)
         self._down_at = now + _SILENCE
         return True
 
