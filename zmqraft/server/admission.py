@@ -29,6 +29,7 @@ from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import encode_json
 from zmqraft.protocol.url import split_key
+from zmqraft.server.catching_up import DIVERGED, CatchingUp
 from zmqraft.server.identities import Identities
 from zmqraft.server.settings import Settings
 from zmqraft.server.survey import RECENT, AdmissionRecord, Report, Survey
@@ -84,12 +85,14 @@ class Admission:
         settings: Settings,
         identities: Identities,
         survey: Survey,
+        catching_up: CatchingUp,
         record: AdmissionRecord,
         now: float,
     ) -> None:
         self._raft = raft
         self._identities = identities
         self._survey = survey
+        self._catching_up = catching_up
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
         # The incarnations of the listed peers, and the round after which each must report the same again.
@@ -215,6 +218,8 @@ class Admission:
         # An entry of a later term means that another leader may have replaced the end of the target's log.
         if target is None or raft.commit_index < target.last_index or raft.log.last_term > target.term:
             return None
+        if self._catching_up.matched_term < target.term:
+            return None
         return Grant(target.term, target.configuration, {})
 
     def _unconfirmed(self, leader: Report) -> list[str]:
@@ -262,6 +267,8 @@ class Admission:
         elif leader is None:
             awaited = silent
             reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
+        elif self._catching_up.matched_term < leader.term == self._catching_up.diverged_term:
+            awaited, reason = [], DIVERGED
         elif awaited := self._unconfirmed(leader):
             reason = f"waiting for {', '.join(awaited)} to confirm the current term"
         else:

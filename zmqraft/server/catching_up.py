@@ -4,6 +4,9 @@ See docs/protocol.md, "Joining". The peer reads from the peers that it knows wit
 zmq-raft answer too. If there is a snapshot, that comes first. After an interruption, it continues where its log ends.
 All entries that a leader returns are committed, and they go into the log through the core. So AppendEntries from a
 leader may arrive in between.
+
+RequestEntries has no consistency check, and `zmqraft recover` can discard committed entries. So the learner reads its
+last committed entry again from each new leader, and continues only if the terms match.
 """
 
 from __future__ import annotations
@@ -44,6 +47,10 @@ _CONFIG_MARK = 0xF2
 _REQUESTS_MARK = 0xF3
 _PROBE_MARK = 0xF4
 _ID_SIZE = 4
+DIVERGED = (
+    "it has committed entries that the leader lacks, as can happen after zmqraft recover. If this lasts, stop it, "
+    "delete its data directory, and start it again"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +109,10 @@ class CatchingUp:
         self._began_at = self._caught_up_at = -math.inf
         #: How many bytes have arrived.
         self.copied_size = 0
+        #: The term of the last leader whose log continues this one, and of the last one whose log does not.
+        self.matched_term = self.diverged_term = -1
+        # The term and the last index of the peer that was asked.
+        self._source_term = self._source_index = 0
         #: The urls of the peers that the last answer has named, by id. A change replaces the whole dict.
         self.learned_urls: dict[str, str] = {}
         # What the peer that was asked has said: its configuration, the index of that, and its commit index. Peers of
@@ -223,7 +234,8 @@ class CatchingUp:
         self._responses += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
         if frames[0][-1] == _LOG_INFO_MARK:
-            self._target_index = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])[5]
+            info = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
+            self._source_term, self._target_index, self._source_index = info[2], info[5], info[6]
         elif frames[0][-1] == _CONFIG_MARK:
             self._learn_peers(peer_id, frames[1:])
         elif frames[0][-1] == _REQUESTS_MARK:
@@ -242,6 +254,8 @@ class CatchingUp:
         if urls != self.learned_urls:
             self.learned_urls = urls
         self._configuration = configuration
+        if self._source_term != self.matched_term:
+            self._flow.previous_index = max(self._raft.commit_index - 1, 0)
         self._acknowledgements.append(self._request(self._flow.position))
 
     def _receive_entries(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
@@ -259,6 +273,10 @@ class CatchingUp:
                 received = self._flow.receive_entries(status, value, last_index, rest)
         except OutOfOrderError as error:
             raise RemoteProtocolError(str(error)) from error
+        if self._source_term != self.matched_term and not self._check_log(received.item):
+            self._hint, self._ask_at, self._transfer_until = peer_id, now + _PAUSE, -math.inf
+            self._message_id = b""
+            return
         follows = True
         self.copied_size += sum(map(len, rest))
         if isinstance(received.item, SnapshotChunk):
@@ -275,6 +293,29 @@ class CatchingUp:
         elif received.acknowledgement is not None:
             self._acknowledgements.append(self._request(received.acknowledgement))
         self._report(now)
+
+    def _check_log(self, item: EntryBatch | SnapshotChunk | None) -> bool:
+        """Compare a new leader's response with the last committed entry here. Return whether to go on with it."""
+        index = self._raft.commit_index
+        term = self._raft.log.term_at(index)
+        if isinstance(item, SnapshotChunk):
+            if item.index > index:
+                return True  # It replaces the whole log.
+            matches = (item.index, item.term) == (index, term)
+        elif index == 0:
+            matches = True
+        elif item is not None and item.first_index == index:
+            matches = item.term_runs()[0][1] == term
+        elif self._source_index < index:
+            matches = False
+        else:
+            return False  # The leader has not applied that entry yet.
+        if matches:
+            self.matched_term = self._source_term
+        elif self.diverged_term != self._source_term:
+            self.diverged_term = self._source_term
+            logger.error("%s: cannot copy the log of %s: %s", self._settings.id, self._asked, DIVERGED)
+        return matches and not isinstance(item, SnapshotChunk)
 
     def _take_entries(self, batch: EntryBatch, now: float) -> None:
         self._check_term(batch.term_runs()[-1][1])
@@ -319,6 +360,7 @@ class CatchingUp:
             self._raft.step_committed_snapshot(taken.term, now)
             if taken.index > self._raft.commit_index:
                 self._install(taken)
+                self.matched_term = self._source_term
             return True
         return taken == chunk.offset + len(chunk.data)
 

@@ -158,7 +158,6 @@ class Engine:
         self.submitted_index = last_applied
         self._identities = Identities(settings.id, persistence.cluster_id, run_id)
         self._survey = Survey(settings.id, settings.secret)
-        self.admission = Admission(self.raft, settings, self._identities, self._survey, record, now)
         self._promotion = Promotion(self.raft, settings, self._identities, self._survey)
         self._clock = WallClock()
         self._clients = ClientRequests(
@@ -179,6 +178,7 @@ class Engine:
         )
         self._calls = PeerCalls(self.raft, log, settings, self._identities, self._drop, self.limits)
         self._catching_up = CatchingUp(self.raft, incoming, settings, self._identities, self._install)
+        self.admission = Admission(self.raft, settings, self._identities, self._survey, self._catching_up, record, now)
         self._room = DiskRoom(self.raft, log, settings)
         # Members that ran zmqraft when the snapshot was taken. After a restart, they may be down.
         self._known = _known_members(log.snapshot.context)

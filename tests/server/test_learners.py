@@ -1,0 +1,73 @@
+"""Learners in unusual situations: after `zmqraft recover`, during a leadership transfer, and with malformed reports."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.virtual_cluster import Peer, VirtualCluster, url_of
+from zmqraft.protocol import EntryType, LogEntry, encode_json, new_request_id
+
+
+def running(size: int) -> tuple[VirtualCluster, list[Peer]]:
+    """Return a cluster and its peers, the leader first."""
+    cluster = VirtualCluster(size, is_bootstrapped=False)
+    cluster.start()
+    cluster.commit(b"first")
+    cluster.run(1.0)
+    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer.role != "leader")
+
+
+def replace_disk(peer: Peer) -> None:
+    peer.cluster.crash(peer.id)
+    peer.wipe()
+    peer.start()
+    peer.cluster.run(5.0)
+
+
+@pytest.mark.parametrize(("lost", "compacts"), [(0, False), (2, False), (5, True), (9, False)])
+def test_after_recover_a_learner_joins_only_if_its_log_matches(lost: int, compacts: bool) -> None:
+    """The learner has copied entries that the survivor lacks. The survivor then appends five others."""
+    cluster, (leader, learner, survivor, *others) = running(5)
+    cluster.crash(survivor.id)
+    for _ in range(lost):
+        cluster.commit(b"lost")
+    replace_disk(learner)
+    cluster.crash(leader.id, *(peer.id for peer in others))
+    alone = encode_json([[survivor.id, url_of(survivor.id)]])
+    entry = LogEntry(survivor.log.last_index + 1, 1000, EntryType.CONFIG, new_request_id(cluster.wall), alone)
+    survivor.put_log([entry], 1000)
+    cluster.partition()
+    survivor.start()
+    for _ in range(3):
+        cluster.commit(b"new")
+    if compacts:
+        survivor.compact(learner.log.last_index)
+    cluster.heal()
+    cluster.run(10.0)
+    if lost:
+        assert (learner.role, survivor.members) == ("client", survivor.id)
+        assert "delete its data directory" in learner.running.status(cluster.now)["admission"]["message"]
+        replace_disk(learner)
+    assert (learner.role, learner.applied) == ("follower", survivor.applied)
+
+
+def test_a_recovering_member_does_not_block_a_leadership_transfer() -> None:
+    cluster, (leader, down, *_, wiped) = running(5)
+    cluster.crash(down.id)
+    replace_disk(wiped)
+    cluster.transfer(None)
+    cluster.run(0.1)
+    assert cluster.leader() is not leader
+
+
+@pytest.mark.parametrize(
+    ("valid", "invalid"), [(b'"incarnation":"', rb'"incarnation":"\ud800'), (b'"removed":[', rb'"removed":["\ud800"')]
+)
+def test_a_report_with_a_lone_surrogate_is_dropped(valid: bytes, invalid: bytes) -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    cluster.change_reply = lambda _, frames: [frame.replace(valid, invalid) for frame in frames]
+    cluster.start()
+    cluster.run(1.0)
+    for peer in cluster.peers.values():
+        assert peer.running.dropped["malformed reply"]
+        assert not peer.running.raft.removed
