@@ -71,3 +71,15 @@ def test_a_report_with_a_lone_surrogate_is_dropped(valid: bytes, invalid: bytes)
     for peer in cluster.peers.values():
         assert peer.running.dropped["malformed reply"]
         assert not peer.running.raft.removed
+
+
+def test_writes_do_not_postpone_a_change_forever() -> None:
+    """With keys, only the leader accepts the new peer before the change. It keeps copying, but is not admitted."""
+    cluster, (leader, *followers) = running(3)
+    cluster.cut = {("4", peer.id) for peer in followers}
+    cluster.add("4", "123").start()
+    request_id = cluster.ask_change(leader.id, "1234")
+    for _ in range(20):
+        cluster.commit(b"more")
+        cluster.run(0.2)
+    assert cluster.changed(request_id)

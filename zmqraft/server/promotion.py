@@ -90,7 +90,8 @@ class Promotion:
         missing = self._awaited(change, now).keys() - admitted
         if not missing:
             return True
-        copied = {peer_id: reports[peer_id].copied_size for peer_id in missing if peer_id in reports}
+        # Keeping up with new writes is no progress: such a peer waits for something else, perhaps for this change.
+        copied = {id: each.copied_size for id, each in reports.items() if id in missing and not each.is_caught_up}
         if change is not self._change or copied != self._copied:
             self._change, self._copied, self._progress_at = change, copied, now
         responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + RECENT / 2}
@@ -101,6 +102,6 @@ class Promotion:
             return False
         raise ChangeRefusedError(
             "Error",
-            f"a majority would need {', '.join(sorted(missing))}, which the leader cannot reach or which cannot copy "
-            "the log. Start new peers first, remove dead members first, and change one member at a time",
+            f"a majority would need {', '.join(sorted(missing))}, which the leader cannot reach or which is not "
+            "admitted (see its log). Start new peers first, remove dead members first, and change one member at a time",
         )
