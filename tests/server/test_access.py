@@ -437,3 +437,12 @@ def test_a_key_can_be_added_and_taken_away(tmp_path: Path) -> None:
                         other.request_update(None, b"more")
                 last = other.request_update(None, b"not for the subscriber")
             assert subscriber.last_index < last
+
+
+def test_a_peer_that_awaits_its_promotion_may_write_but_not_vote(keys: Path) -> None:
+    own = key_of_peer(keys / "1")
+    own.learners = frozenset({"new"})
+    access = Access(own)
+    assert access.allows("new", constants.REQUEST_UPDATE, 5)
+    assert not access.allows("new", constants.CONFIG_UPDATE, 5)
+    assert not access.allows("new", constants.REQUEST_VOTE, 8)

@@ -123,7 +123,7 @@ class Keys:
         self.public = public_key_of(self._secret)
         #: The public keys of the members of the cluster. A peer keeps them up to date, and admits them.
         self.members: frozenset[str] = frozenset()
-        #: Those of the peers that are about to become members. They may read the log.
+        #: Those of the peers that are about to become members. They have the writer role.
         self.learners: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:

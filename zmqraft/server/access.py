@@ -130,7 +130,8 @@ class Access:
 
     def _combine(self) -> None:
         members = dict.fromkeys(self.keys.members, (KeyRole.PEER, ""))
-        learners = dict.fromkeys(self.keys.learners, (KeyRole.READER, ""))
+        # The application of a new peer starts to write as soon as it has caught up, which is before its promotion.
+        learners = dict.fromkeys(self.keys.learners, (KeyRole.WRITER, ""))
         if (roles := {**learners, **(self._authorized or {}), **members, **self._plain}) != self.roles:
             self.roles = roles
 

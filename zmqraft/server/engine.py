@@ -248,7 +248,7 @@ class Engine:
         return (self.raft.peer_urls if self.raft.is_leader else self.link_urls) | self.raft.configuration.urls
 
     def learners(self, now: float) -> dict[str, str]:
-        """Return the urls of the peers that are about to become members, by id. Their keys may read the log."""
+        """Return the urls of the peers that are about to become members, by id. Their keys have the writer role."""
         return self._promotion.candidates(self._clients.config_updates.pending, now)
 
     def routing_id(self, peer_id: str) -> bytes:
