@@ -51,3 +51,18 @@ def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has
         client = cluster.client()
         wait_for(lambda: len(client.request_config().peers) == 3, "the promotion of 1 and 2")
         cluster.check_logs(client.request_update(None, b"later"), {request_id: index})
+
+
+def test_the_advice_for_a_removed_peer_whose_key_is_refused(tmp_path: Path) -> None:
+    """It hears from nobody, so it knows neither of the cluster nor of its removal."""
+    with contextlib.ExitStack() as stack:
+        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=True)
+        cluster.start()
+        cluster.wait_until_all_have(cluster.client().request_update(None, b"first"))
+        assert run_command("config", "-c", cluster.config, "-d", "3", "--timeout", "60").returncode == 0
+        cluster.stop("3")
+        shutil.rmtree(tmp_path / "data" / "3")
+        cluster.start("3")
+        wait_for(lambda: advice(cluster, "not a member"), "the finding")
+        assert "It was removed" in advice(cluster, "not a member")
+        assert not advice(cluster, "not admitted")

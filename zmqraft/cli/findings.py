@@ -216,6 +216,8 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         if (admission := peer.status["admission"]) is None:
             continue
         awaited = admission["waitingFor"]
+        if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
+            continue  # Members refuse an unknown key, so this peer's view is misleading. See `_outsiders`.
         down = set(awaited) - {each.id for each in cluster.present}
         if not awaited:
             remedy = "It takes part as soon as it has copied the log of a leader. Replace no other peer until then."
@@ -383,7 +385,7 @@ def _outsiders(cluster: Cluster) -> Iterator[Finding]:
                 (peer.id,),
                 f"{peer.id} runs, but is not a member of the cluster.",
                 f"It was removed, so stop it, or add it again: {command}"
-                if peer.id in peer.status.get("removed", ())
+                if any(peer.id in each.status.get("removed", ()) for each in cluster.present)
                 else f"Restart the members with a list that names it, or run: {command}",
                 may_pass=True,
             )

@@ -61,7 +61,7 @@ def compact(settings: Settings, state_machine: str | None, index: int | None, fo
     "--peers",
     multiple=True,
     metavar="PEERS",
-    help="The new members: tcp://host:port/id, separated by commas [default: only ID].",
+    help="The new members, which must have their data: tcp://host:port/id, separated by commas [default: only ID].",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option("the result")
@@ -89,8 +89,8 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
             output.line(copy)
     if recovery.is_new:
         remark(
-            f"entry {recovery.index} of term {recovery.term} has the new members. Delete the data of the others, and "
-            "start the peers. Those in the configuration file then join again"
+            f"entry {recovery.index} of term {recovery.term} has the new members. Start them with their data, and "
+            "all other peers without. Those in the configuration file join again, unless they were ever removed"
         )
     else:
         remark("nothing to change: these are already the members")

@@ -713,7 +713,7 @@ class ClientSession:
             self._reported.add(info.peers)
             _log.warning(
                 "ignoring a peer of another cluster, with the members %s: this client belongs to cluster %s, and the "
-                "peer to %s. Check the urls that the client was given, and the first configuration of that peer",
+                "peer to %s. Check the urls of the client. If the cluster was recreated, restart the client",
                 ", ".join(url for _, url in info.peers[:_OTHERS_MAX]),
                 self.cluster_id,
                 info.cluster_id,
