@@ -83,3 +83,14 @@ def test_writes_do_not_postpone_a_change_forever() -> None:
         cluster.commit(b"more")
         cluster.run(0.2)
     assert cluster.changed(request_id)
+
+
+def test_no_quorum_depends_on_a_member_that_has_never_responded() -> None:
+    """It may have no data, and could then never be admitted for lack of a leader."""
+    cluster, (leader, _) = running(2)
+    new = cluster.add("3", "12")
+    cluster.change("123")
+    request_id = cluster.ask_change(leader.id, [leader.id, new.id])
+    cluster.run(2.0)
+    new.start()
+    cluster.run_until(lambda: cluster.changed(request_id))

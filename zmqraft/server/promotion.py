@@ -54,16 +54,19 @@ class Promotion:
         return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
 
     def _awaited(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
-        """Return the peers that a change adds, and the members in it that are recovering."""
+        """Return the peers that a change adds, and the members in it that may not be admitted."""
         if not change.is_joint:
             return {}
         rejections = self._identities.rejections(now)
+        unheard = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
         return {
             peer_id: url
             for peer_id, url in change.peers
             if peer_id != self._raft.id
             and (
-                peer_id not in self._raft.configuration or rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
+                peer_id not in self._raft.configuration
+                or peer_id in unheard
+                or rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
             )
         }
 
