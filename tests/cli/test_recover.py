@@ -91,7 +91,7 @@ def test_the_warning_says_what_may_be_lost(survivor: Path) -> None:
         "Entries that only the other peers had are lost, even if they were acknowledged.",
         "Some entries may never have been committed. From now on, they count as committed.",
         "Old members that are not among the new ones must never run again with their old data.",
-        "zmqraft: entry 6 of term 1003 has the new members. Remove the others from the configuration file",
+        "zmqraft: entry 6 of term 1003 has the new members. Start them with their data",
     ):
         assert line in said
     # Standard output names the copies. They equal the original files.
