@@ -88,6 +88,7 @@ def test_an_update_is_one_write_and_one_sync() -> None:
         ("create", "/data/raft.pers"),
         ("fdatasync", "/data/raft.pers"),
         ("sync_directory", "/data"),
+        ("sync_directory", "/"),
     ]
     del disk.events[:]
     state.update_vote(1, "1")

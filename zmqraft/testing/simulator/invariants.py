@@ -160,6 +160,7 @@ class Invariants(Agreement):
         self._joint: dict[Fingerprint, set[str]] = {}
         #: The request ids of the membership changes that clients have asked for.
         self.requested_changes: set[bytes] = set()
+        self._first_members: dict[str, str] = {}
         #: The configuration that each peer used last.
         self.configurations: dict[str, ClusterConfiguration] = {}
         # By index: the first peer that has applied the entry, and its state then.
@@ -225,12 +226,8 @@ class Invariants(Agreement):
             is_spent = (raft.current_term, raft.voted_for is not None) >= (term, True)
             if is_counted and not is_spent and {peer.id, candidate_id} <= raft.configuration.urls.keys():
                 raise Violation("admission", f"{peer.id} could vote again in term {term}")
-        first = [
-            other.configuration
-            for other in others.values()
-            if other.commit_index and other.is_admitted and not other.configurations.current_index
-        ]
-        if first and not raft.configurations.current_index and raft.configuration.urls != first[0].urls:
+        has_first_members = raft.is_configuration_known and not raft.configurations.current_index
+        if has_first_members and self._first_members not in ({}, raft.configuration.urls):
             raise Violation("admission", f"{peer.id} takes {sorted(raft.configuration.urls)} for the first members")
         # The candidate above is rarely there, so also check that none could be. Members that change blur this.
         has_recovered = raft.role is Role.FOLLOWER and known.lost_log and not self._joint
@@ -435,6 +432,7 @@ class Invariants(Agreement):
         if len(known.log) > raft.commit_index + UNCOMMITTED_MAX:
             self._check_bound(peer)
         if known.leads_in != term:
+            self._first_members = self._first_members or raft.configuration.urls
             self._check_completeness(peer)
             known.leads_in, known.matches = term, {}
         matches = known.matches
