@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from support.virtual_cluster import Peer, VirtualCluster, url_of
-from zmqraft.protocol import EntryType, LogEntry, encode_json, new_request_id
+from zmqraft.constants import APPEND_ENTRIES
+from zmqraft.protocol import EntryType, LogEntry, decode_uint, encode_json, new_request_id
 
 
 def running(size: int) -> tuple[VirtualCluster, list[Peer]]:
@@ -94,3 +95,18 @@ def test_no_quorum_depends_on_a_member_that_has_never_responded() -> None:
     cluster.run(2.0)
     new.start()
     cluster.run_until(lambda: cluster.changed(request_id))
+
+
+def test_message_ids_are_not_reused_when_a_removed_member_is_added_again() -> None:
+    """The connection may outlive the membership, and a late response would then acknowledge other entries."""
+    cluster, (leader, other, returning) = running(3)
+    cluster.change([leader.id, other.id])
+    cluster.run(2.0)
+    cluster.change("123")
+    cluster.commit(b"again")
+    ids = [
+        decode_uint(frames[0])
+        for source, target, frames in cluster.sent
+        if (source, target, frames[1]) == (leader.id, returning.id, APPEND_ENTRIES)
+    ]
+    assert ids == sorted(ids)

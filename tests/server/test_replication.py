@@ -104,7 +104,7 @@ def test_a_peer_of_ours_gets_a_whole_batch_in_one_message() -> None:
 
 
 def test_messages_are_as_large_as_the_peer_can_handle_in_time() -> None:
-    peer, now = RemotePeer("2", 8192), 0.0
+    peer, now = RemotePeer("2", 8192, count(1)), 0.0
     peer.append_size_max = 1 << 30
 
     def answered_at(speed: float) -> int:
@@ -392,7 +392,7 @@ class TestLinks:
         assert messages[-1] == messages[-2]
 
     def test_ids_rise_by_one_and_wrap_to_0(self) -> None:
-        link = RemotePeer("2", 8192)
+        link = RemotePeer("2", 8192, count(1))
         entries = EntryBatch.empty(1)
         assert link.request([b"?"], entries, 0.05, 0.0) == ([b"\1", b"?"], entries)
         assert link.deadline == 0.05
@@ -408,7 +408,7 @@ class TestLinks:
             assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
 
     def test_a_reply_answers_the_requests_before_it_as_well(self) -> None:
-        link = RemotePeer("2", 8192)
+        link = RemotePeer("2", 8192, count(1))
         for number in range(3):
             link.request([b"+"], None, 0.1, number / 100)
         assert [link.answered_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]

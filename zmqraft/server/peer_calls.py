@@ -10,10 +10,10 @@ pings instead, and a request is sent again only when it is known to be lost. zmq
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from zmqraft import constants
@@ -92,6 +92,8 @@ class PeerCalls:
         self._limits = limits
         #: The other peers, by id.
         self.peers: dict[str, RemotePeer] = {}
+        # Message ids continue across terms and memberships, as connections do. A late response must match no new id.
+        self._numbers: dict[str, Iterator[int]] = {}
         # The peers to connect to again in the next turn, and those to which something was sent in this one.
         self._resets: list[str] = []
         self._sent_to: set[str] = set()
@@ -153,7 +155,7 @@ class PeerCalls:
         for peer_id in peer_ids:
             peer, progress = self.peers.get(peer_id), self._raft.progress.get(peer_id)
             if peer is None:
-                self.peers[peer_id] = RemotePeer(peer_id, self._limits.fragment_size_min, progress)
+                self._add(peer_id, None)
             elif peer.progress is not progress:
                 self._start_anew(peer)
 
@@ -170,10 +172,12 @@ class PeerCalls:
     def _start_anew(self, peer: RemotePeer, *, reconnects: bool = True) -> RemotePeer:
         if peer.outstanding and reconnects:
             self._resets.append(peer.id)
-        self.peers[peer.id] = RemotePeer(
-            peer.id, self._limits.fragment_size_min, self._raft.progress.get(peer.id), peer
-        )
-        return self.peers[peer.id]
+        return self._add(peer.id, peer)
+
+    def _add(self, peer_id: str, previous: RemotePeer | None) -> RemotePeer:
+        numbers, progress = self._numbers.setdefault(peer_id, itertools.count(1)), self._raft.progress.get(peer_id)
+        peer = self.peers[peer_id] = RemotePeer(peer_id, self._limits.fragment_size_min, numbers, progress, previous)
+        return peer
 
     def link_lost(self, peer_id: str, now: float) -> None:
         """Note that the connection to a peer has ended. Another process may be behind the next one."""
@@ -338,7 +342,7 @@ class PeerCalls:
             return
         updates: list[tuple[bytes, bytes]] = []
         size = 0
-        for update in islice(self._forwarded, constants.UPDATES_MAX):
+        for update in itertools.islice(self._forwarded, constants.UPDATES_MAX):
             size += len(update[1])
             if updates and size > _FORWARD_SIZE_MAX:
                 break

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import count
 from typing import TypeAlias
 
 from zmqraft.constants import OWN_APPEND_SIZE_MAX, PEER_MESSAGE_ID_MAX
@@ -47,14 +46,19 @@ class RemotePeer:
     """
 
     def __init__(
-        self, peer_id: str, size_min: int, progress: Progress | None = None, previous: RemotePeer | None = None
+        self,
+        peer_id: str,
+        size_min: int,
+        numbers: Iterator[int],
+        progress: Progress | None = None,
+        previous: RemotePeer | None = None,
     ) -> None:
-        """``size_min`` is the smallest `append_size`. ``previous`` is the object that this one replaces."""
+        """``size_min`` is the smallest `append_size`. ``numbers`` yields the message ids. ``previous`` is the object
+        that this one replaces."""
         self.id = peer_id
         #: What a leader knows about this peer's log. Belongs to the core.
         self.progress = progress
-        # These continue, so that a late reply to an earlier request has no id that is in use.
-        self._numbers: Iterator[int] = count(1) if previous is None else previous._numbers
+        self._numbers = numbers
         #: Since when responses are overdue; infinity if anything has arrived since then.
         self.silent_since: float = math.inf if previous is None else previous.silent_since
         #: The requests without an answer, oldest first: (message, timeout, bytes of entries or snapshot, send time).
