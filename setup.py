@@ -18,7 +18,7 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.sdist import sdist
 
 #: If you add a module, add it to zmqraft/_accel.py, too.
-MODULES = ["frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "short_turns"]
+MODULES = ["frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path"]
 SOURCES = "_speedups"
 #: The path of each .pxd file must match the name of its module. Otherwise Cython silently does not find it.
 INCLUDE = f"{SOURCES}/include"

@@ -4,7 +4,7 @@ _commit_loop.py.
 
 No Python object is created for an update. Its frames are read from libzmq's memory, its bytes are copied once, into the
 batch, and the route to its client is stored in a ring by the index of its entry. Import either twin through
-`zmqraft.server.commit_loop`.
+`zmqraft.server.engine.clients.commit_loop`.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE

@@ -9,7 +9,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.ratios import Operations
-from support.twins import BUILDS, PURE
+from support.builds import BUILDS, PURE
 
 
 @pytest.mark.parametrize("name", [name for name, _ in Operations(PURE)])

@@ -11,7 +11,7 @@ import sys
 import threading
 from pathlib import Path
 
-#: The beginning of the thread's name in server/peer.py. The peer's id follows.
+#: The beginning of the thread's name in server/runtime/peer.py. The peer's id follows.
 _THREAD_PREFIX = "zmqraft "
 
 

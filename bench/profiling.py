@@ -138,7 +138,7 @@ def function_times(stats: Mapping[tuple[str, int, str], tuple[int, int, float, f
 
 
 def _module(file: str) -> str:
-    """Shorten the path of a file, such as ``server/engine.py`` or ``zmq/sugar/socket.py``."""
+    """Shorten the path of a file, such as ``server/engine/engine.py`` or ``zmq/sugar/socket.py``."""
     if file == "~":
         return "built in"
     parts = PurePath(file).parts

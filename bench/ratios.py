@@ -26,7 +26,7 @@ from bench.feeding import STEADY
 from bench.processes import BenchError, cpu_s, python, run
 from bench.programs import Programs
 from bench.systems import Limit, Running, ZmqRaft
-from support.twins import BUILDS, COMPILED, PURE, build_name, module_over, twin
+from support.builds import BUILDS, COMPILED, PURE, build_name, module_over, twin
 
 __all__ = ["STORED", "fallen", "medians", "take_rounds"]
 

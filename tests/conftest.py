@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import zmqraft
-from support.twins import BUILDS, COMPILED, PURE, build_name, module_over, twin
+from support.builds import BUILDS, COMPILED, PURE, build_name, module_over, twin
 
 # Machines are slow and shared, so there are no deadlines. Every run has the same examples, unless
 # --hypothesis-profile=explore is given.
@@ -24,26 +24,26 @@ settings.load_profile("default")
 
 #: These files take longest, so they come first. Otherwise one process would still run them when the others have ended.
 _LONG = (
-    "testing/test_mutants.py",
-    "faults/test_networks.py",
-    "server/test_membership_processes.py",
-    "server/test_hostile_messages.py",
-    "server/test_repair_processes.py",
-    "storage/test_crash_enumeration.py",
-    "server/test_offline_recovery.py",
-    "cli/test_readme.py",
-    "testing/test_simulator.py",
-    "client/test_both_clients.py",
-    "client/test_both_clients_and_processes.py",
-    "server/test_commit_loop.py",
-    "server/test_replication.py",
+    "simulation/test_mutants.py",
+    "integration/faults/test_networks.py",
+    "integration/server/test_membership.py",
+    "integration/server/test_hostile_messages.py",
+    "integration/server/test_repair.py",
+    "unit/storage/test_crash_enumeration.py",
+    "unit/server/test_offline_recovery.py",
+    "docs/test_readme.py",
+    "simulation/test_simulator.py",
+    "integration/client/test_both_clients.py",
+    "integration/client/test_failover.py",
+    "unit/server/test_commit_loop.py",
+    "simulation/engine/test_replication.py",
 )
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=1, help="the seed of the random tests (default: 1)")
     parser.addoption(
-        "--rewrite", action="store_true", help="write what comes out into the transcripts (tests/scenarios)"
+        "--rewrite", action="store_true", help="write what comes out into the transcripts (tests/simulation)"
     )
     parser.addoption("--fuzz-seconds", type=float, help="fuzz each target for so long (tests/fuzz)")
 

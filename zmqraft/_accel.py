@@ -22,7 +22,7 @@ from typing import Final
 
 _PACKAGE: Final = "zmqraft._speedups"
 #: All compiled modules. If you add one, add it to setup.py, too.
-_MODULES: Final = ("frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "short_turns")
+_MODULES: Final = ("frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path")
 
 
 def _switch(name: str) -> bool:

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
+from support.builds import BUILDS, module_over, twin
 from support.fuzzing import corpus_of, fuzz, mutated, mutated_frames
 from support.golden import golden_frames, load
-from support.twins import BUILDS, module_over, twin
-from zmqraft.client.requests import decode_cluster_info
+from zmqraft.client.session.requests import decode_cluster_info
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, LogEntry, Protocols
-from zmqraft.storage.snapshot_context import parse_context
+from zmqraft.storage.snapshot.context import parse_context
 
 CASES = load("frames.json")
 MESSAGES: dict[str, list[list[bytes]]] = {}
@@ -176,7 +176,7 @@ def test_packed_request_ids(seed: int, fuzz_seconds: float | None) -> None:
 
 def test_the_context_of_a_snapshot(seed: int, fuzz_seconds: float | None) -> None:
     from zmqraft.api import SnapshotContext
-    from zmqraft.storage.snapshot_context import encode_context
+    from zmqraft.storage.snapshot.context import encode_context
 
     good = encode_context(SnapshotContext([("1", "tcp://127.0.0.1:1")], 3, bytes(12) + (1).to_bytes(8, "little"), 5))
 

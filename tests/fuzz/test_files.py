@@ -17,8 +17,8 @@ from support.golden import COMPAT
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, StatePersistence
-from zmqraft.storage.data_files import data_files, facts_of
-from zmqraft.storage.verification import verify
+from zmqraft.storage.recovery.data_files import data_files, facts_of
+from zmqraft.storage.recovery.verification import verify
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
 Files = dict[str, bytes]

@@ -25,7 +25,7 @@ from zmqraft.api import SnapshotContext
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, request_id_to_base64
 from zmqraft.server import FileLog, RaftPersistence
-from zmqraft.storage.verification import Severity, verify
+from zmqraft.storage.recovery.verification import Severity, verify
 
 COMPAT = Path(__file__).parents[1] / "compat" / "data"
 EXPECTED: dict[str, Any] = json.loads((COMPAT / "expected.json").read_text())

@@ -8,10 +8,10 @@ from zmqraft.api import SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryType, LogEntry, encode_json
-from zmqraft.server.recovery import recover_configurations
-from zmqraft.server.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
-from zmqraft.storage.mending import find_damage, mend
+from zmqraft.storage.recovery.repair import find_damage, mend
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
 __all__ = [

@@ -16,7 +16,7 @@ from support.logs import entries, make_entry, read_all
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, IndexFile
-from zmqraft.storage.checksum_segment import FileState
+from zmqraft.storage.log.checksum_segment import FileState
 
 __all__ = [
     "TABLE",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from support.virtual_cluster import VirtualCluster
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.peer_requests import configurations_of
+from zmqraft.server.engine.peers.inbound import configurations_of
 from zmqraft.testing.simulator.invariants import Agreement, fingerprints
 
 

@@ -13,10 +13,10 @@ from support.command import PATIENCE_S, free_ports
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
-from zmqraft.server.builder import build_peer, open_log, open_persistence
-from zmqraft.server.peer import ZmqRaft
-from zmqraft.server.settings import DataSettings, PeerAddress, Settings
-from zmqraft.server.survey import AdmissionRecord
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.runtime.builder import build_peer, open_log, open_persistence
+from zmqraft.server.runtime.peer import ZmqRaft
 
 SECRET = b"sekret"
 #: Election timeouts for tests in which the leader must not change, not even on a slow disk.

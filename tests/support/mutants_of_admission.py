@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from support.mutant import Mutant, changed, without
 from zmqraft.core.raft import Raft
-from zmqraft.server import admission
-from zmqraft.server.admission import Admission
-from zmqraft.server.engine import Engine
-from zmqraft.server.identities import Identities
-from zmqraft.server.promotion import Promotion
+from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers import admission
+from zmqraft.server.engine.peers.admission import Admission
+from zmqraft.server.engine.peers.identities import Identities
+from zmqraft.server.engine.promotion import Promotion
 
 _BOOTSTRAP, _RECOVERY, _GROWTH = (
-    f"server/test_admission.py::Test{name}" for name in ("Bootstrap", "Recovery", "Growth")
+    f"simulation/engine/test_admission.py::Test{name}" for name in ("Bootstrap", "Recovery", "Growth")
 )
 
 ADMISSION = (
@@ -19,7 +19,7 @@ ADMISSION = (
         "a peer handles requests that were meant for another one",
         "51",
         lambda: without(Identities, "check"),
-        "testing/test_links.py::test_one_follower_never_counts_as_two",
+        "simulation/test_links.py::test_one_follower_never_counts_as_two",
     ),
     Mutant.of(
         "admission: an empty peer is admitted at once",

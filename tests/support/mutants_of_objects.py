@@ -5,16 +5,16 @@ from __future__ import annotations
 from support.mutant import Mutant, changed
 from zmqraft.replicated.locks import Lease
 from zmqraft.replicated.replica import Replica, _Agreement
-from zmqraft.server.local_updates import LocalUpdates
+from zmqraft.server.runtime.local_updates import LocalUpdates
 
-_REPLICA = "replicated/test_replica.py"
+_REPLICA = "unit/replicated/test_replica.py"
 
 OBJECTS = (
     Mutant.of(
         "a refresh does not wait until the entries are applied",
         "",
         changed(LocalUpdates, "_confirmed", "self.wait_applied(reading.result())", "self.wait_applied(0)"),
-        "server/test_local_updates.py::test_a_read_waits_for_entries_that_this_peer_lacks",
+        "integration/server/test_local_updates.py::test_a_read_waits_for_entries_that_this_peer_lacks",
     ),
     Mutant.of(
         "a new command counts before all members know it",
@@ -38,6 +38,6 @@ OBJECTS = (
         "the holder of a lock does not notice the end of its lease",
         "",
         changed(Lease, "is_held", "self._now() < self.ends_at", "True"),
-        "replicated/test_locks.py::test_the_holder_notices_the_end_of_its_lease",
+        "unit/replicated/test_locks.py::test_the_holder_notices_the_end_of_its_lease",
     ),
 )

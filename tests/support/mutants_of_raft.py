@@ -9,14 +9,14 @@ from zmqraft.core import raft
 from zmqraft.core.configuration import ConfigurationHistory
 from zmqraft.core.progress import Progress
 from zmqraft.core.raft import Raft
-from zmqraft.server import config_updates
-from zmqraft.server.engine import Engine
-from zmqraft.server.remote_peer import RemotePeer
+from zmqraft.server.engine.clients import config_updates
+from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
-_PAPER = "core/test_raft_paper.py"
-_MEMBERSHIP, _REPLICATION = "server/test_membership.py", "server/test_replication.py"
-_TRANSCRIPT = "scenarios/test_transcripts.py::check_transcript"
-_INSTALL, _OWN = "server/test_install_snapshot.py", "server/test_own_messages.py"
+_PAPER = "unit/core/test_raft_paper.py"
+_MEMBERSHIP, _REPLICATION = "simulation/engine/test_membership.py", "simulation/engine/test_replication.py"
+_TRANSCRIPT = "simulation/test_transcripts.py::check_transcript"
+_INSTALL, _OWN = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_extension_messages.py"
 
 
 def _only_new(original: Any) -> Any:
@@ -260,7 +260,7 @@ RAFT = (
         "a follower that has lost its data confirms reads",
         "28",
         changed(Progress, "maybe_decrease", "if prev_index <=", "self.read_answered = read\n    if prev_index <="),
-        "server/test_read_index.py::test_a_follower_that_has_lost_its_data_confirms_nothing",
+        "simulation/engine/test_read_index.py::test_a_follower_that_has_lost_its_data_confirms_nothing",
     ),
     # --- snapshots ---
     Mutant.of(

@@ -6,18 +6,19 @@ import math
 
 from support.mutant import Mutant, both, changed, without
 from zmqraft.core.raft import Raft
-from zmqraft.server import compaction, recovery
-from zmqraft.server.client_requests import ClientRequests
-from zmqraft.server.config_updates import ConfigUpdates
-from zmqraft.server.engine import Engine
-from zmqraft.server.peer_requests import PeerRequests
-from zmqraft.server.snapshot_transfer import Chunk, IncomingSnapshot
+from zmqraft.server.engine import startup as recovery
+from zmqraft.server.engine.clients.config_updates import ConfigUpdates
+from zmqraft.server.engine.clients.requests import ClientRequests
+from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers.inbound import PeerRequests
+from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
+from zmqraft.server.runtime import compaction
 
-_ELECTIONS, _READS = "server/test_elections.py", "server/test_read_index.py"
-_UPDATES, _SCENARIOS = "server/test_updates.py", "testing/test_scenarios.py"
-_TRANSCRIPT = "scenarios/test_transcripts.py::check_transcript"
-_INSTALL, _SYNC = "server/test_install_snapshot.py", "server/test_background_sync.py"
-_TURNS = "server/test_short_turns.py"
+_ELECTIONS, _READS = "simulation/engine/test_elections.py", "simulation/engine/test_read_index.py"
+_UPDATES, _SCENARIOS = "simulation/engine/test_updates.py", "simulation/test_scenarios.py"
+_TRANSCRIPT = "simulation/test_transcripts.py::check_transcript"
+_INSTALL, _SYNC = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_background_sync.py"
+_TURNS = "simulation/engine/test_fast_path.py"
 
 
 SERVER = (
@@ -40,7 +41,7 @@ SERVER = (
         "turns are short whatever is due",
         "31",
         lambda: without(Engine, "_next_full_turn", math.inf),
-        "server/test_membership.py::test_the_same_request_again_is_the_same_change",
+        "simulation/engine/test_membership.py::test_the_same_request_again_is_the_same_change",
     ),
     Mutant.of(
         "a stored vote counts in a later term",
@@ -158,13 +159,13 @@ SERVER = (
         "the secret is not checked",
         "W24",
         changed(Engine, "_receive", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
-        ("server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "leader"}),
+        ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "leader"}),
     ),
     Mutant.of(
         "a malformed message stops the peer",
         "W24",
         changed(Engine, "receive_other", 'self._drop("malformed message", error)', "raise"),
-        ("server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "follower"}),
+        ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "follower"}),
     ),
     # --- members ---
     Mutant.of(
@@ -256,12 +257,12 @@ SERVER = (
         "a snapshot contains the newest configuration, not that of its index",
         "25, 26",
         changed(compaction, "configuration_at", "if at <= index:", "if True:"),
-        "server/test_compaction.py::test_the_configuration_at_an_index_is_what_was_committed_there",
+        "integration/server/test_compaction.py::test_the_configuration_at_an_index_is_what_was_committed_there",
     ),
     Mutant.of(
         "a restarted peer ignores the configuration in its snapshot",
         "W7",
         changed(recovery, "recover_configurations", "if context.peers is not None:", "if False:"),
-        "server/test_compaction.py::test_a_peer_starts_with_the_configuration_of_its_snapshot",
+        "integration/server/test_compaction.py::test_a_peer_starts_with_the_configuration_of_its_snapshot",
     ),
 )

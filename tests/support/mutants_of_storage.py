@@ -6,15 +6,16 @@ import contextlib
 from typing import Any
 
 from support.mutant import Mutant, both, changed, replaced, without
-from zmqraft.storage import log_opening, torn_tail
-from zmqraft.storage.failure import FailStop, _Writing
-from zmqraft.storage.file_log import FileLog
-from zmqraft.storage.file_persistence import FilePersistence
-from zmqraft.storage.index_file import IndexFile
-from zmqraft.storage.log_directory import LogDirectory
+from zmqraft.storage.fs.failure import FailStop, _Writing
+from zmqraft.storage.log import opening as log_opening
+from zmqraft.storage.log import torn_tail
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.file_log import FileLog
+from zmqraft.storage.log.index_file import IndexFile
+from zmqraft.storage.state.file_persistence import FilePersistence
 
-_SCENARIOS, _OPENING = "testing/test_scenarios.py", "storage/test_log_opening.py"
-_CHECKSUMS, _SYNC = "storage/test_checksum_opening.py", "server/test_background_sync.py"
+_SCENARIOS, _OPENING = "simulation/test_scenarios.py", "unit/storage/test_log_opening.py"
+_CHECKSUMS, _SYNC = "unit/storage/test_checksum_opening.py", "simulation/engine/test_background_sync.py"
 
 
 def _truncation_is_not_synced() -> contextlib.AbstractContextManager[object]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
-from zmqraft.server.engine import BackgroundSync
+from zmqraft.server.engine.engine import BackgroundSync
 from zmqraft.testing.entries import with_single_entries
 
 _SHOWN = (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from zmqraft.client.requests import Request, UpdateRequest
-from zmqraft.client.session import ClientSession
+from zmqraft.client.session.requests import Request, UpdateRequest
+from zmqraft.client.session.session import ClientSession
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from support.session_driver import GRACE_S, TIMEOUT_S, Sink
-from zmqraft.client.requests import ManyUpdatesRequest, Request, UpdateRequest
-from zmqraft.client.session import ClientSession
-from zmqraft.client.subscription import Subscription
+from zmqraft.client.session.requests import ManyUpdatesRequest, Request, UpdateRequest
+from zmqraft.client.session.session import ClientSession
+from zmqraft.client.session.subscription import Subscription
 from zmqraft.constants import REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols, new_request_id
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster

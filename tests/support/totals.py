@@ -12,7 +12,7 @@ from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.cli.output import configure_logging
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer
-from zmqraft.server.config_file import load_settings
+from zmqraft.server.config.loading import load_settings
 
 __all__ = ["MESSAGE", "Totals"]
 

@@ -1,6 +1,6 @@
 """Type checkers accept right calls of replicated objects, and reject wrong ones.
 
-`tests/test_typing.py` runs mypy and pyright, which also report each ``type: ignore`` that is not needed.
+`tests/unit/test_typing.py` runs mypy and pyright, which also report each ``type: ignore`` that is not needed.
 """
 
 from dataclasses import dataclass, field

@@ -28,11 +28,11 @@ from zmqraft.constants import (
 )
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.protocol import ABSENT, EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
-from zmqraft.server.compaction import configuration_at
-from zmqraft.server.engine import BackgroundSync
-from zmqraft.server.peer_calls import LinkAction
-from zmqraft.server.settings import DataSettings, Limits, PeerAddress, Settings
-from zmqraft.server.survey import AdmissionRecord
+from zmqraft.server.config.settings import DataSettings, Limits, PeerAddress, Settings
+from zmqraft.server.engine.engine import BackgroundSync
+from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.runtime.compaction import configuration_at
 from zmqraft.storage import MemoryLog, MemoryPersistence
 from zmqraft.testing.entries import with_single_entries
 from zmqraft.testing.simulator.cluster import ClusterBase

@@ -12,9 +12,10 @@ from typing import Any, TypeVar, cast
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import Bytes
-from zmqraft.client.base import ClientBase, LeaderFollower, LogFollower, PeerFollower
-from zmqraft.client.entries_request import ReadIndexRequest
-from zmqraft.client.requests import (
+from zmqraft.client.io.base import ClientBase, LeaderFollower, LogFollower, PeerFollower
+from zmqraft.client.io.streams import NONE_YET, EntriesStream, Source, UpdatesStream, iterate
+from zmqraft.client.session.entries_request import ReadIndexRequest
+from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
     ClusterInfoRequest,
@@ -25,8 +26,7 @@ from zmqraft.client.requests import (
     MessageRequest,
     ProtocolRequest,
 )
-from zmqraft.client.streams import NONE_YET, EntriesStream, Source, UpdatesStream, iterate
-from zmqraft.client.subscription import Broadcast
+from zmqraft.client.session.subscription import Broadcast
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id

@@ -18,9 +18,9 @@ from typing import Any
 import zmq
 
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.base import PendingRequest
-from zmqraft.client.driver import Command, Driver
-from zmqraft.client.session import ClientSession
+from zmqraft.client.io.base import PendingRequest
+from zmqraft.client.io.driver import Command, Driver
+from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
 #: How often the sockets are checked before the event loop gets to do other things.

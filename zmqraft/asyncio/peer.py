@@ -17,11 +17,11 @@ from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase
 from zmqraft.client.arguments import Bytes
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.builder import build_peer as build_threaded_peer
-from zmqraft.server.builder import make_state_machine, open_log, open_persistence
-from zmqraft.server.peer import PeerProperties
-from zmqraft.server.peer import ZmqRaft as ThreadedPeer
-from zmqraft.server.settings import Settings
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.builder import build_peer as build_threaded_peer
+from zmqraft.server.runtime.builder import make_state_machine, open_log, open_persistence
+from zmqraft.server.runtime.peer import PeerProperties
+from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
 _Result = TypeVar("_Result")
 

@@ -23,8 +23,8 @@ from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, read_mechanism
 from zmqraft.protocol.keys import check_private
 from zmqraft.protocol.outgoing import Problem
 from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
-from zmqraft.server.config_file import load_settings
-from zmqraft.server.skipped_entries import SkippedEntries
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.runtime.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 from zmqraft.utils import PeerAnswer, ask_peers
 

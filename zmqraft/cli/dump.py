@@ -18,13 +18,13 @@ from zmqraft.cli.output import Output, decode_msgpack, encode_data, plain, remar
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import CorruptionError, shown
 from zmqraft.protocol import LogEntry
-from zmqraft.storage.data_files import DataFile, Kind, data_files, kind_of
-from zmqraft.storage.fs import OS_FILE_SYSTEM
-from zmqraft.storage.index_file import IndexFile
-from zmqraft.storage.raft_persistence import read_state_file
-from zmqraft.storage.snapshot_file import SnapshotFile
-from zmqraft.storage.state_records import StateRecord
-from zmqraft.storage.torn_tail import count_untorn, newest_with_entries
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
+from zmqraft.storage.log.index_file import IndexFile
+from zmqraft.storage.log.torn_tail import count_untorn, newest_with_entries
+from zmqraft.storage.recovery.data_files import DataFile, Kind, data_files, kind_of
+from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
+from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.records import StateRecord
 
 FORMATS = ("raw", "hex", "msgpack")
 _SNAPSHOT_READ_SIZE = 1 << 16

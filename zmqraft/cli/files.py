@@ -17,11 +17,11 @@ import click
 
 from zmqraft.cli.options import data_path, json_option
 from zmqraft.cli.output import Output, plain, remark
-from zmqraft.storage.data_files import DataFile, Facts, Kind, data_files, facts_of, kind_of, problem_of
-from zmqraft.storage.fs import OS_FILE_SYSTEM
-from zmqraft.storage.token_file import REMEDY
-from zmqraft.storage.verification import FileReport, Finding, Severity
-from zmqraft.storage.verification import verify as verify_files
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
+from zmqraft.storage.fs.token_file import REMEDY
+from zmqraft.storage.recovery.data_files import DataFile, Facts, Kind, data_files, facts_of, kind_of, problem_of
+from zmqraft.storage.recovery.verification import FileReport, Finding, Severity
+from zmqraft.storage.recovery.verification import verify as verify_files
 
 #: The columns of ``list``, and the field of the JSON object that each of them shows.
 _COLUMNS = {

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zmqraft.client import LogInfo
 from zmqraft.protocol.url import split_key, with_key
-from zmqraft.server.identities import Rejection
+from zmqraft.server.engine.peers.identities import Rejection
 from zmqraft.utils import PeerAnswer
 
 __all__ = ["Cluster", "Finding", "Peer", "examine", "names"]

@@ -19,7 +19,7 @@ from zmqraft.protocol.keys import (
     public_key_of,
 )
 from zmqraft.protocol.url import parse_url, with_key
-from zmqraft.server.settings import CLIENT_KEY
+from zmqraft.server.config.settings import CLIENT_KEY
 
 _ROLES = [role.name.lower() for role in KeyRole]
 _PEER = "peer"

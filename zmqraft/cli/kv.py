@@ -28,7 +28,7 @@ from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftErro
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated import Client, KeyValue, Observer
 from zmqraft.replicated.values import UnknownHereError
-from zmqraft.server.settings import Settings
+from zmqraft.server.config.settings import Settings
 
 STATUS_ABSENT = 1
 

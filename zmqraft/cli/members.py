@@ -17,11 +17,11 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, remark
 from zmqraft.cli.peer_lists import MemberChange, Peers, member_change
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
-from zmqraft.server.checks import camel_case
-from zmqraft.server.settings import PeerAddress
+from zmqraft.server.config.settings import PeerAddress
+from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import NO_ANSWER, PeerAnswer, ask_peers
 
 _POLL_S = 0.05

@@ -10,9 +10,15 @@ from zmqraft.cli.options import data_path, json_option, peer_options
 from zmqraft.cli.output import Output, configure_logging, remark
 from zmqraft.cli.peer_lists import describe_peers, parse_peers
 from zmqraft.errors import ConfigurationError, RequestError
-from zmqraft.server.offline import RecoveryPlan, compact_offline, load_state_machine, recover_offline, skip_entries
-from zmqraft.server.settings import DataSettings, Settings
-from zmqraft.server.skipped_entries import describe_entry
+from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.runtime.offline import (
+    RecoveryPlan,
+    compact_offline,
+    load_state_machine,
+    recover_offline,
+    skip_entries,
+)
+from zmqraft.server.runtime.skipped_entries import describe_entry
 
 
 @click.command()

@@ -16,8 +16,8 @@ from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
 from zmqraft.protocol.request_id import request_id_from_text
 from zmqraft.protocol.url import parse_url, split_key
-from zmqraft.server.config_file import NAMESPACE_DEFAULT, load_for_clients, load_settings
-from zmqraft.server.settings import PeerAddress
+from zmqraft.server.config.loading import NAMESPACE_DEFAULT, load_for_clients, load_settings
+from zmqraft.server.config.settings import PeerAddress
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
 #: The names to look for in the working directory if no file is given.

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import parse_url, split_key
-from zmqraft.server.settings import PeerAddress
+from zmqraft.server.config.settings import PeerAddress
 
 #: The id and the url of each peer.
 Peers = tuple[tuple[str, str], ...]

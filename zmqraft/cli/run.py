@@ -23,13 +23,13 @@ import click
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import remark
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError, ZmqRaftError
-from zmqraft.server.settings import Settings
+from zmqraft.server.config.settings import Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 
 if TYPE_CHECKING:
     from zmqraft.replicated import Replicated
     from zmqraft.replicated.node import Node
-    from zmqraft.server.peer import ZmqRaft
+    from zmqraft.server.runtime.peer import ZmqRaft
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ def run(settings: Settings, names: tuple[str, ...]) -> int:
     if not names:
         return run_peer(settings)
     from zmqraft.replicated import Replicated
-    from zmqraft.server.offline import load_class
+    from zmqraft.server.runtime.offline import load_class
 
     classes = [load_class(name, Replicated) for name in names]
     return run_peer(settings, lambda: [cls() for cls in classes])
@@ -185,7 +185,7 @@ class _Run:
 
     def run_once(self) -> BaseException | None:
         """Run the peer until it ends. Return the error if it failed after it had started, otherwise None."""
-        from zmqraft.server.builder import build_peer
+        from zmqraft.server.runtime.builder import build_peer
 
         owner: ZmqRaft | Node
         try:

@@ -23,7 +23,7 @@ from rich.text import Text
 from zmqraft.asyncio import ZmqRaftPeerClient
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import Output, is_terminal
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import RequestError
 from zmqraft.monitor.cluster import watch
 from zmqraft.protocol.url import split_key

@@ -12,8 +12,8 @@ from zmqraft.client.clients import (
     ZmqRaftPeerSub,
     ZmqRaftSubscriber,
 )
-from zmqraft.client.requests import ClusterInfo, LogInfo, SessionCounters
-from zmqraft.client.sockets import ZmqBaseSocket
+from zmqraft.client.io.sockets import ZmqBaseSocket
+from zmqraft.client.session.requests import ClusterInfo, LogInfo, SessionCounters
 from zmqraft.protocol.entries_flow import SnapshotChunk
 
 __all__ = [

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
-from zmqraft.client.requests import IdleDeadline, IdleTimeout
+from zmqraft.client.session.requests import IdleDeadline, IdleTimeout
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol.keys import Keys, check_has_key

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from typing import Any, Generic, TypeVar, cast
 
-from zmqraft.client import streams
 from zmqraft.client.arguments import Bytes
-from zmqraft.client.base import ClientBase, LeaderFollower, LogFollower, PeerFollower
-from zmqraft.client.entries_request import ReadIndexRequest
-from zmqraft.client.io_thread import IoThread
-from zmqraft.client.requests import (
+from zmqraft.client.io import streams
+from zmqraft.client.io.base import ClientBase, LeaderFollower, LogFollower, PeerFollower
+from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.waiting import iterate, next_item, run
+from zmqraft.client.session.entries_request import ReadIndexRequest
+from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
     ClusterInfoRequest,
@@ -27,8 +28,7 @@ from zmqraft.client.requests import (
     ProtocolRequest,
     Request,
 )
-from zmqraft.client.subscription import Broadcast
-from zmqraft.client.waiting import iterate, next_item, run
+from zmqraft.client.session.subscription import Broadcast
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id

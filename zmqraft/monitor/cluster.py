@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import Any, Final
 
 from zmqraft.asyncio import ZmqRaftPeerClient
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 

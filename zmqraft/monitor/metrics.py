@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 import zmqraft
 from zmqraft.errors import ZmqRaftError
 from zmqraft.monitor.source import AnyPeer, Source
-from zmqraft.server.status import ENTRIES, SECONDS
+from zmqraft.server.engine.status import ENTRIES, SECONDS
 
 __all__ = ["PeerCollector"]
 

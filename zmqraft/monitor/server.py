@@ -15,7 +15,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
 from zmqraft.monitor.source import AnyPeer
-from zmqraft.server.settings import WebMonitorSettings
+from zmqraft.server.config.settings import WebMonitorSettings
 
 __all__ = ["serving"]
 

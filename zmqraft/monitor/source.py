@@ -14,7 +14,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final
 
 import zmqraft.asyncio
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import Protocols
@@ -22,8 +22,8 @@ from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.node import Link, Node
 from zmqraft.replicated.peer import PeerBase
-from zmqraft.server.local_updates import PrivateContext
-from zmqraft.server.peer import ZmqRaft
+from zmqraft.server.runtime.local_updates import PrivateContext
+from zmqraft.server.runtime.peer import ZmqRaft
 
 __all__ = ["AnyPeer", "Source"]
 

@@ -12,8 +12,8 @@ from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.client.arguments import Urls
-from zmqraft.client.requests import IdleTimeout
-from zmqraft.client.waiting import run
+from zmqraft.client.io.waiting import run
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import OutcomeUnknownError, ReplicaFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import new_request_id
 from zmqraft.protocol.url import urls_with_keys

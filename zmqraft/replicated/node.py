@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.api.ready_emitter import Emitter
-from zmqraft.client.io_thread import check_process
+from zmqraft.client.io.io_thread import check_process
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import (
     ClosedError,
@@ -46,8 +46,8 @@ from zmqraft.replicated.questions import CALL, MESSAGE, Answers
 from zmqraft.replicated.replica import Replica, decode_result, encode_call, named
 from zmqraft.replicated.runner import Runner
 from zmqraft.replicated.values import UnknownHereError
-from zmqraft.server.builder import build_peer
-from zmqraft.server.settings import BroadcastSettings, CompactSettings, DataSettings, PeerAddress, Settings
+from zmqraft.server.config.settings import BroadcastSettings, CompactSettings, DataSettings, PeerAddress, Settings
+from zmqraft.server.runtime.builder import build_peer
 
 __all__ = ["AnyFuture", "Connect", "Link", "Machine", "Node", "embedded"]
 

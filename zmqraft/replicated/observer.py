@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
-from zmqraft.client.requests import ClusterInfo, IdleTimeout
+from zmqraft.client.session.requests import ClusterInfo, IdleTimeout
 from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import urls_with_keys

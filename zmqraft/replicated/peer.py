@@ -1,7 +1,7 @@
 """The blocking `Peer`, for programs with threads, and what it shares with the one for asyncio.
 
 Code that has to wait is written once, as coroutines. Those of a blocking peer never suspend; see
-`zmqraft.client.waiting`.
+`zmqraft.client.io.waiting`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, ParamSpec, Protocol, Self, TypeVar, cast
 
 from zmqraft.client.arguments import deadline_after
-from zmqraft.client.driver import Signal
-from zmqraft.client.io_thread import ThreadSignal
-from zmqraft.client.waiting import iterate, run
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.io_thread import ThreadSignal
+from zmqraft.client.io.waiting import iterate, run
 from zmqraft.constants import REQUEST_ID_SIZE
 from zmqraft.errors import CommandError, RequestError, RequestTimeoutError, shown
 from zmqraft.protocol import new_request_id
@@ -32,9 +32,9 @@ from zmqraft.replicated.node import Machine, Node, embedded
 from zmqraft.replicated.objects import BoundCommand, Replicated, check_not_in_command
 from zmqraft.replicated.observer import Observation
 from zmqraft.replicated.runner import Runner
-from zmqraft.server.builder import build_peer
-from zmqraft.server.peer import ZmqRaft
-from zmqraft.server.settings import Settings
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.peer import ZmqRaft
 
 __all__ = ["DEADLINE_S", "Caller", "Observer", "ObserverBase", "Peer", "PeerBase", "checked_secret", "host"]
 

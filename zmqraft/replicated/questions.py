@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from zmqraft.client.requests import IdleTimeout
+from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.constants import QUESTION, REQUEST_ID_SIZE
 from zmqraft.errors import ReplicaFailedError, RequestTimeoutError, shown
 from zmqraft.protocol import EntryBatch

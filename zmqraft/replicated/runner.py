@@ -14,13 +14,13 @@ from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
 from zmqraft.client import ZmqRaftPeerClient
-from zmqraft.client.driver import Signal
-from zmqraft.client.io_thread import ThreadSignal
-from zmqraft.client.requests import ClusterInfo
-from zmqraft.client.waiting import run
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.io_thread import ThreadSignal
+from zmqraft.client.io.waiting import run
+from zmqraft.client.session.requests import ClusterInfo
 from zmqraft.protocol import new_request_id
 from zmqraft.protocol.keys import Keys
-from zmqraft.server.local_updates import PeersClient, PrivateContext
+from zmqraft.server.runtime.local_updates import PeersClient, PrivateContext
 
 __all__ = ["Connection", "Runner", "Task"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zmqraft.server.settings import (
+from zmqraft.server.config.settings import (
     BroadcastSettings,
     CompactSettings,
     DataSettings,
@@ -15,10 +15,10 @@ from zmqraft.server.settings import (
 )
 
 if TYPE_CHECKING:
-    from zmqraft.server.broadcast import BroadcastStateMachine
-    from zmqraft.server.builder import build_peer
-    from zmqraft.server.peer import ZmqRaft
-    from zmqraft.server.rpc_socket import ZmqRpcSocket
+    from zmqraft.server.runtime.builder import build_peer
+    from zmqraft.server.runtime.peer import ZmqRaft
+    from zmqraft.server.transport.broadcast import BroadcastStateMachine
+    from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
     from zmqraft.storage import FileLog, RaftPersistence
 
 __all__ = [
@@ -37,12 +37,12 @@ __all__ = [
 ]
 
 _MODULES = {
-    "BroadcastStateMachine": "zmqraft.server.broadcast",
+    "BroadcastStateMachine": "zmqraft.server.transport.broadcast",
     "FileLog": "zmqraft.storage",
     "RaftPersistence": "zmqraft.storage",
-    "ZmqRaft": "zmqraft.server.peer",
-    "ZmqRpcSocket": "zmqraft.server.rpc_socket",
-    "build_peer": "zmqraft.server.builder",
+    "ZmqRaft": "zmqraft.server.runtime.peer",
+    "ZmqRpcSocket": "zmqraft.server.transport.rpc_socket",
+    "build_peer": "zmqraft.server.runtime.builder",
 }
 
 

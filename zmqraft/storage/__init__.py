@@ -7,15 +7,15 @@ the whole: `token_file`, `checksum_segment`, `index_file`, `torn_tail`, `log_ope
 
 from __future__ import annotations
 
-from zmqraft.storage.data_directory import DiskSpace, lock_directory
-from zmqraft.storage.failure import is_disk_full
-from zmqraft.storage.file_log import FileLog
-from zmqraft.storage.file_persistence import FilePersistence
-from zmqraft.storage.fs import OS_FILE_SYSTEM, FileSystem, OsFileSystem
-from zmqraft.storage.index_file import IndexFile
+from zmqraft.storage.fs.data_directory import DiskSpace, lock_directory
+from zmqraft.storage.fs.failure import is_disk_full
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, OsFileSystem
+from zmqraft.storage.log.file_log import FileLog
+from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence, MemorySnapshot
-from zmqraft.storage.raft_persistence import RaftPersistence, StatePersistence
-from zmqraft.storage.snapshot_file import SnapshotFile, SnapshotWriter
+from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
+from zmqraft.storage.state.file_persistence import FilePersistence
+from zmqraft.storage.state.raft_persistence import RaftPersistence, StatePersistence
 
 __all__ = [
     "OS_FILE_SYSTEM",

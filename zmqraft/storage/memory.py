@@ -14,10 +14,10 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import REQUEST_ID_CACHE_MAX, REQUEST_ID_TTL_MS
 from zmqraft.errors import StorageError, StorageFailedError
 from zmqraft.protocol import EntryBatch
-from zmqraft.storage.failure import FailStop
-from zmqraft.storage.indexed_log import IndexedLog, LogIndexes, ReceiverBase
-from zmqraft.storage.raft_persistence import check_vote
+from zmqraft.storage.fs.failure import FailStop
+from zmqraft.storage.log.indexed_log import IndexedLog, LogIndexes, ReceiverBase
 from zmqraft.storage.request_index import RequestIndex
+from zmqraft.storage.state.raft_persistence import check_vote
 
 
 class MemorySnapshot(SnapshotBase):

@@ -16,9 +16,9 @@ fixtures for both. `zmqraft.testing.histories` checks what clients saw. Only the
 
 from __future__ import annotations
 
-from zmqraft.testing.contract import run_contract
-from zmqraft.testing.log_contract import LogContract
-from zmqraft.testing.persistence_contract import PersistenceContract
-from zmqraft.testing.snapshot_contract import SnapshotContract
+from zmqraft.testing.contracts.base import run_contract
+from zmqraft.testing.contracts.log import LogContract
+from zmqraft.testing.contracts.persistence import PersistenceContract
+from zmqraft.testing.contracts.snapshot import SnapshotContract
 
 __all__ = ["LogContract", "PersistenceContract", "SnapshotContract", "run_contract"]

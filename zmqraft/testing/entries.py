@@ -7,8 +7,8 @@ from random import Random
 from zmqraft import constants
 from zmqraft.api.log import LogBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.server.peer_requests import unpacked
-from zmqraft.testing.contract import check
+from zmqraft.server.engine.peers.inbound import unpacked
+from zmqraft.testing.contracts.base import check
 
 
 def request_id_at(seconds: int, number: int) -> bytes:

@@ -3,6 +3,6 @@
 Python imports this module at the start of every process that has this directory on its path.
 """
 
-from zmqraft.server import admission
+from zmqraft.server.engine.peers import admission
 
 admission._addresses = lambda configuration: dict.fromkeys(configuration.urls, "")

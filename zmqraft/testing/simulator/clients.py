@@ -17,8 +17,8 @@ from zmqraft.protocol import EntryBatch, Protocols, decode_uint, encode_uint
 from zmqraft.protocol.packing import pack_updates
 from zmqraft.testing.histories import Operation
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
-from zmqraft.testing.simulator.conduct import Violation
 from zmqraft.testing.simulator.machine import KeyValueMachine, encode_command
+from zmqraft.testing.simulator.protocol_invariants import Violation
 
 _GRACE = 0.1
 _READ_MAX = 20

@@ -22,15 +22,15 @@ from zmqraft.core.raft import Role
 from zmqraft.errors import ZmqRaftError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.packing import unpack
-from zmqraft.server.peer_calls import LinkAction
-from zmqraft.server.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
+from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
+from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.testing.entries import with_single_entries
-from zmqraft.testing.simulator.conduct import Routes, Violation
 from zmqraft.testing.simulator.disk import PowerCut
 from zmqraft.testing.simulator.invariants import UNCOMMITTED_MAX, Invariants
 from zmqraft.testing.simulator.machine import KeyValueMachine
 from zmqraft.testing.simulator.network import Network
 from zmqraft.testing.simulator.peer import SimulatedPeer
+from zmqraft.testing.simulator.protocol_invariants import Routes, Violation
 from zmqraft.testing.simulator.trace import Trace
 
 __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]

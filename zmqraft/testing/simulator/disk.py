@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 from random import Random
 from typing import NamedTuple
 
-from zmqraft.storage.fs import FileSystem
+from zmqraft.storage.fs.file_system import FileSystem
 
 #: Sectors are written as a whole or not at all. In bytes.
 SECTOR_SIZE = 512

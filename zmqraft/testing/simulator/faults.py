@@ -17,18 +17,18 @@ from random import Random
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.quorum import is_quorum
 from zmqraft.errors import CorruptionError, StorageError
-from zmqraft.server.repair import begin_snapshot
-from zmqraft.server.snapshot_transfer import requests_up_to
-from zmqraft.storage.index_file import TABLE_OFFSET, IndexFile
-from zmqraft.storage.log_directory import LogDirectory
-from zmqraft.storage.mending import DamagedEntries, find_damage, mend
+from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
+from zmqraft.server.runtime.repair import begin_snapshot
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
+from zmqraft.storage.recovery.repair import DamagedEntries, find_damage, mend
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.conduct import Violation
 from zmqraft.testing.simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
 from zmqraft.testing.simulator.fault_plan import Fault
 from zmqraft.testing.simulator.peer import SimulatedPeer
 from zmqraft.testing.simulator.programs import Programs
+from zmqraft.testing.simulator.protocol_invariants import Violation
 
 __all__ = ["Faults"]
 

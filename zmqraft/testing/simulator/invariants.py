@@ -21,10 +21,10 @@ from zmqraft.core.progress import Progress
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Role
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, decode_json, decode_uint
-from zmqraft.server.engine import Engine
-from zmqraft.testing.simulator.conduct import Conduct, Violation
+from zmqraft.server.engine.engine import Engine
 from zmqraft.testing.simulator.disk import SimulatedDisk
 from zmqraft.testing.simulator.peer import SimulatedPeer
+from zmqraft.testing.simulator.protocol_invariants import Conduct, Violation
 
 #: The maximum number of uncommitted updates that a leader accepts in its term.
 UNCOMMITTED_MAX = 8

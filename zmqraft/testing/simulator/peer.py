@@ -20,15 +20,15 @@ from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import Bytes
 from zmqraft.errors import StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.applier import APPLY_SIZE_MAX, Applier, ViewHandler, restore_state
-from zmqraft.server.commit_loop import ReplyQueue
-from zmqraft.server.compaction import Compactor
-from zmqraft.server.engine import BackgroundSync, Changes, Engine
-from zmqraft.server.leadership_transfer import TransferRequests
-from zmqraft.server.local_updates import LocalUpdates, PeersClient
-from zmqraft.server.peer_calls import LinkAction
-from zmqraft.server.settings import Settings
-from zmqraft.server.turn import HostLoop
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.clients.commit_loop import ReplyQueue
+from zmqraft.server.engine.engine import BackgroundSync, Changes, Engine
+from zmqraft.server.engine.leadership_transfer import TransferRequests
+from zmqraft.server.engine.loop import HostLoop
+from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.runtime.applier import APPLY_SIZE_MAX, Applier, ViewHandler, restore_state
+from zmqraft.server.runtime.compaction import Compactor
+from zmqraft.server.runtime.local_updates import LocalUpdates, PeersClient
 from zmqraft.storage import FileLog, RaftPersistence
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
 from zmqraft.testing.simulator.runner import SimulatedConnection

@@ -21,7 +21,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from zmqraft.api import PeerHandle
-from zmqraft.client.driver import Signal
+from zmqraft.client.io.driver import Signal
 from zmqraft.errors import CommandError, ReplicaFailedError, RequestError, RequestExpiredError
 from zmqraft.protocol import EntryBatch
 from zmqraft.replicated.locks import Lease
@@ -31,8 +31,8 @@ from zmqraft.replicated.observer import Observation
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.replica import MAGIC, codec_for, encode_call
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
-from zmqraft.testing.simulator.conduct import Violation
 from zmqraft.testing.simulator.peer import Clock, PeerLink, SimulatedPeer
+from zmqraft.testing.simulator.protocol_invariants import Violation
 from zmqraft.testing.simulator.runner import Process, SimulatedRunner
 
 _T = TypeVar("_T")

@@ -19,11 +19,11 @@ from zmqraft.protocol import EntryType, Protocols
 from zmqraft.testing.histories import HistoryError, check_key_values, check_log
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.conduct import Violation
 from zmqraft.testing.simulator.fault_plan import Fault, draw_faults
 from zmqraft.testing.simulator.faults import Faults
 from zmqraft.testing.simulator.machine import KeyValueMachine
 from zmqraft.testing.simulator.programs import Programs, random_update
+from zmqraft.testing.simulator.protocol_invariants import Violation
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 

@@ -10,9 +10,9 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from zmqraft.client.entries_request import ReadIndexRequest
-from zmqraft.client.requests import ClusterInfo, ClusterInfoRequest, MessageRequest, Request, UpdateRequest
-from zmqraft.client.session import ClientSession
+from zmqraft.client.session.entries_request import ReadIndexRequest
+from zmqraft.client.session.requests import ClusterInfo, ClusterInfoRequest, MessageRequest, Request, UpdateRequest
+from zmqraft.client.session.session import ClientSession
 from zmqraft.protocol import new_request_id
 from zmqraft.replicated.runner import Runner
 

@@ -1,0 +1,130 @@
+"""The documentation refers only to links, headings, files, names and settings that exist."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import pkgutil
+import re
+from collections.abc import Iterator
+from dataclasses import MISSING, fields, is_dataclass
+from pathlib import Path
+
+import pytest
+
+import zmqraft
+from zmqraft.protocol import FramesProtocol, Protocols
+from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.config.validation import camel_case
+
+ROOT = Path(__file__).parents[2]
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").glob("*.md"))]
+#: Where the paths and names in a page may be.
+SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests"]
+
+
+def prose(page: Path) -> str:
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+
+
+def headings(page: Path) -> list[str]:
+    return re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
+
+
+def anchor(heading: str) -> str:
+    """Return the name under which GitHub links to a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_lead_somewhere(page: Path) -> None:
+    for link in re.findall(r"\]\(([^)]+)\)", prose(page)):
+        if re.match(r"https?:", link):
+            continue
+        path, _, heading = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.exists(), link
+        assert not heading or heading in map(anchor, headings(target)), link
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_headings_are_unique(page: Path) -> None:
+    """The code refers to headings by their text."""
+    assert len(set(headings(page))) == len(headings(page))
+
+
+def test_references_in_the_source_lead_somewhere() -> None:
+    """A reference looks like ``docs/protocol.md, "Updates"``, and may name several headings."""
+    directories = ("zmqraft", "_speedups", "tests", "bench", "examples")
+    paths = (path for directory in directories for path in (ROOT / directory).rglob("*"))
+    sources = [path for path in paths if path.suffix in (".py", ".pyx", ".txt") and path != Path(__file__)]
+    for source in sources:
+        text = re.sub(r"\s*\n[\s#:]*", " ", source.read_text(encoding="utf-8"))
+        for name, quoted in re.findall(r'\b(docs/[\w-]+\.md|tests/README\.md)((?:,? (?:and )?"[^"]+")*)', text):
+            assert (ROOT / name).exists(), f"{source}: {name}"
+            missing = set(re.findall(r'"([^"]+)"', quoted)) - set(headings(ROOT / name))
+            assert not missing, f"{source}: {name} has no heading {missing}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_files_and_names_exist(page: Path) -> None:
+    """A path such as ``server/engine/engine.py``, or a method such as ``Engine.begin_turn``."""
+    code = re.findall(r"`([^`\n]+)`", prose(page))
+    for path in filter(re.compile(r"[\w./]+\.(py|pyx|pxd|md|cpp|sh)").fullmatch, code):
+        assert any((directory / path).exists() for directory in SOURCES), path
+    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "zmqraft").rglob("*.py"))
+    classes = set(re.findall(r"\bclass (\w+)", source))
+    members = set(re.findall(r"(?:\bdef |^ +(?!def )|self\.)(\w+)", source, re.MULTILINE))
+    for owner, name in re.findall(r"^([A-Z]\w+)\.(\w+)$", "\n".join(code), re.MULTILINE):
+        assert owner in classes
+        assert name in members
+
+
+def test_the_reference_is_complete() -> None:
+    """Each name leads to its source. The site shows its docstrings instead."""
+    text = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
+    names = dict(re.findall(r"^- \[`([\w.]+)`\]\(\.\./(.+)\)$", text, re.MULTILINE))
+    assert {f"zmqraft.{name}" for name in zmqraft.__all__} <= names.keys()
+    for name, path in names.items():
+        target = inspect.unwrap(pkgutil.resolve_name(name))
+        assert Path(str(inspect.getsourcefile(target))).as_posix().endswith(path), name
+
+
+def test_every_message_is_described() -> None:
+    text = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
+    messages = [value for value in vars(Protocols).values() if isinstance(value, FramesProtocol)]
+    types = {message.message_type.decode() for message in messages if message.message_type}
+    assert [message_type for message_type in sorted(types) if f"| `{message_type}` |" not in text] == []
+
+
+def test_the_table_of_limits_is_complete() -> None:
+    section = (ROOT / "docs/protocol.md").read_text().partition("### Limits")[2].partition("\n## ")[0]
+    documented = set(re.findall(r"\| `([a-z ]+)` \|$", section, re.MULTILINE))
+    source = "".join(path.read_text() for path in (ROOT / "zmqraft").rglob("*.py"))
+    assert documented == set(re.findall(r'"(flood|(?:oversized|refused|too many) [a-z ]+)"', source))
+
+
+def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the name of each setting in a configuration file, with its default, or MISSING if it has none."""
+    for field in fields(settings):
+        name = {"router_bind": "router.bind"}.get(field.name) or prefix + camel_case(field.name)
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if field.name == "data":
+            yield from defaults(DataSettings, "data.")
+        elif is_dataclass(default):
+            yield from defaults(type(default), f"{name}.")
+        elif field.name not in ("peer_id", "moved_urls"):
+            yield name, default.decode() if isinstance(default, bytes) else default
+
+
+def test_the_table_of_settings_is_complete() -> None:
+    table = {}
+    text = (
+        (ROOT / "docs/operations.md").read_text(encoding="utf-8").partition("\n## Settings\n")[2].partition("\n## ")[0]
+    )
+    for names, default in re.findall(r"^\| (`[a-z].*?)(?: \*)? \| (.*?) ?\|", text, re.MULTILINE):
+        first, *others = re.findall(r"`([^`]+)`", names)
+        for name in (first, *(first.rpartition(".")[0] + other for other in others)):
+            table[name] = json.loads(default.strip("`")) if default else MISSING
+    assert table == dict(defaults(Settings))

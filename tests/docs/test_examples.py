@@ -1,0 +1,107 @@
+"""The programs in examples/ work as written, except for ports and paths."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import zmqraft
+from support.command import PATIENCE_S, free_ports
+from support.local_cluster import cluster_settings, wait_for
+from zmqraft.server import build_peer
+from zmqraft.server.config.settings import Settings
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+SECRET = b"name of the cluster"
+
+
+@contextlib.contextmanager
+def cluster(directory: Path, size: int) -> Iterator[list[str]]:
+    """Run a cluster, and yield the ports of its peers."""
+    with contextlib.ExitStack() as stack:
+        settings = [
+            Settings(id=each.id, peers=each.peers, secret=SECRET, data=each.data)
+            for each in cluster_settings(directory, size)
+        ]
+        peers = [stack.enter_context(build_peer(each)) for each in settings]
+        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
+        yield [peer.url.rpartition(":")[2] for peer in peers]
+
+
+def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[str]:
+    """Run an example, and return the lines that it prints."""
+    source = (EXAMPLES / name).read_text(encoding="utf-8").replace("/tmp/zmqraft-rooms", str(directory / "rooms"))
+    known = sorted(set(re.findall(r"\b8[0-9]47\b", source)))
+    assert len(known) <= len(ports)
+    for port, other in zip(known, ports, strict=False):
+        source = source.replace(port, other)
+    program = directory / name
+    program.write_text(source, encoding="utf-8")
+    result = subprocess.run(
+        [sys.executable, "-W", "error", program, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(Path(zmqraft.__file__).parents[1])},
+        check=False,
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()
+
+
+def test_all_are_run() -> None:
+    assert {path.name for path in EXAMPLES.glob("*.py")} == {
+        "counter.py",  # in integration/replicated/test_processes.py
+        "embed_a_peer.py",
+        "follow_the_log.py",
+        "lock.py",
+        "migrate_a_counter.py",
+        # In test_recipes.py:
+        "copy_from_etcd.py",
+        "counter_2.py",
+        "fastapi_workers.py",
+        "feature_flags.py",
+        "flask_workers.py",
+        "job_queue.py",
+        "orders_to_sqlite.py",
+        "scheduler.py",
+        "service_registry.py",
+        "visits.py",
+        "visits_pysyncobj.py",
+    }
+
+
+def test_embedding_a_peer(tmp_path: Path) -> None:
+    ports = [str(port) for port in free_ports(1)]
+    for left in ("library", "library"):
+        assert run("embed_a_peer.py", ports, tmp_path) == [f"Ada left the {left} for the garden"]
+
+
+def test_following_the_log(tmp_path: Path) -> None:
+    with cluster(tmp_path, 3) as ports:
+        lines = run("follow_the_log.py", ports, tmp_path)
+    assert len(lines) == 1001
+    assert sorted(line.partition(" ")[2] for line in lines[:-1]) == sorted(f"number {n}" for n in range(1000))
+    assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
+
+
+def test_a_lock(tmp_path: Path) -> None:
+    ports = [str(port) for port in free_ports(1)]
+    tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
+    assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
+
+
+def test_a_migration(tmp_path: Path) -> None:
+    path = tmp_path / "visits.txt"
+    path.write_text("41\n")
+    ports = [str(port) for port in free_ports(1)]
+    # The second run finds that the data was already moved.
+    for total in (42, 43):
+        lines = ["visits was 41 after the move", f"and is {total} after one more"]
+        assert run("migrate_a_counter.py", ports, tmp_path, str(path)) == lines

@@ -1,0 +1,147 @@
+"""``zmqraft compact`` compacts the log of a stopped peer, which then starts from it."""
+
+from __future__ import annotations
+
+import textwrap
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, run_command, write_config
+from support.local_cluster import wait_for
+from support.logs import make_entry
+from zmqraft.protocol import EntryBatch
+from zmqraft.server import build_peer
+from zmqraft.server.config.loading import load_settings
+from zmqraft.storage import FileLog, RaftPersistence, StatePersistence
+
+MACHINE = """
+import zlib
+from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.protocol import EntryBatch
+
+class Lines(StateMachineBase):
+    def __init__(self, level=1):
+        self.level = level
+        self.lines = []
+
+    def apply_entries(self, entries, term):
+        self.lines += [entry.data for entry in entries if entry.is_state]
+
+    def snapshot(self):
+        return zlib.compress(b"\\n".join(self.lines), self.level)
+
+    def restore(self, snapshot):
+        self.lines = zlib.decompress(b"".join(snapshot.chunks())).split(b"\\n")
+
+class Bare(StateMachineBase):
+    def apply_entries(self, entries, term):
+        pass
+
+number = 5
+"""
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> str:
+    path = tmp_path / "lines.py"
+    path.write_text(textwrap.dedent(MACHINE))
+    return f"{path}:Lines"
+
+
+def configure(tmp_path: Path, count: int = 1, **compact: Any) -> Path:
+    peers = [[name, f"tcp://127.0.0.1:{port}"] for name, port in zip("abc", free_ports(count), strict=False)]
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": compact}
+    return write_config(tmp_path, peers, data=data, indexFileCapacity=8)
+
+
+def fill(tmp_path: Path, count: int) -> None:
+    """Write ``count`` entries, and 32 entries of the next day, so that the earlier request ids are forgotten."""
+    log = FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap", capacity=8)
+    entries = [make_entry(at, 1, b"%d" % at) for at in range(1, count + 33)]
+    for position, entry in enumerate(entries[count:], count):
+        seconds = int.from_bytes(entry.request_id[:4], "big") + 86_400
+        entries[position] = replace(entry, request_id=seconds.to_bytes(4, "big") + entry.request_id[4:])
+    log.append(EntryBatch.from_entries(entries))
+    log.sync()
+    log.close()
+    state = RaftPersistence.open(tmp_path / "data/a/raft.pers", peer_id="a", cluster=b"")
+    state.update_vote(1, "a")
+    state.close()
+
+
+def files_of(tmp_path: Path) -> list[str]:
+    return sorted(map(str, (tmp_path / "data/a/log").rglob("*.rlog")))
+
+
+def test_a_peer_that_is_alone(tmp_path: Path, machine: str) -> None:
+    config = configure(tmp_path, state={"path": machine, "options": {"level": 9}})
+    fill(tmp_path, 20)
+    files = files_of(tmp_path)
+    result = run_command("compact", "-c", config, "a")
+    assert (result.returncode, result.stdout.decode().split()) == (0, files[:2])
+    assert b"wrote a snapshot up to index 20, term 1, " in result.stderr
+    assert b"index files that --prune would delete: 2" in result.stderr
+    assert files_of(tmp_path) == files
+    result = run_command("compact", "-c", config, "--prune", "a")
+    assert (result.returncode, result.stdout.decode().split()) == (0, files[:2])
+    assert b"nothing to compact: there is a snapshot up to index 20" in result.stderr
+    assert files_of(tmp_path) == files[2:]
+    settings = load_settings(config, id="a")
+    with build_peer(settings) as peer:
+        peer.update(b"more").result(PATIENCE_S)
+        assert peer.engine.last_applied == 54
+        assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "in use by another process")
+    # The new ids are remembered, so only force compacts their entries.
+    for flags, index in (((), 20), (("--force",), 55)):
+        result = run_command("compact", "-c", config, *flags, "a")
+        assert (result.returncode, b"index %d, " % index in result.stderr) == (0, True), result.stderr
+        with build_peer(settings) as peer:
+            wait_for(lambda peer=peer: peer.state == "leader", "the peer to lead")
+    log = FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap")
+    assert log.snapshot.context.peers == [("a", settings.peers[0].url)]
+    log.close()
+
+
+def test_a_member_of_a_cluster_needs_to_be_told_what_is_committed(tmp_path: Path, machine: str) -> None:
+    config = configure(tmp_path, 3)
+    fill(tmp_path, 20)
+    command = ("compact", "-c", config, "-s", machine, "a")
+    assert_fails_in_one_line(run_command(*command), "it is not known which of the entries 1 to 52 are committed")
+    assert_fails_in_one_line(run_command(*command, "--index", "53"), "index 53 is outside of the log")
+    result = run_command(*command, "--index", "9")
+    assert (result.returncode, b"index 9, " in result.stderr) == (0, True)
+    state = StatePersistence.open(tmp_path / "data/a/state.pers")
+    state.update(14)
+    state.close()
+    result = run_command(*command)
+    assert (result.returncode, b"index 14, " in result.stderr) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "part"),
+    [
+        (None, "no state machine: use --state-machine, or set data.compact.state.path"),
+        ("lines", "a class must be given as module:Class or file.py:Class, not 'lines'"),
+        ("no_such_module:Lines", "cannot load 'no_such_module:Lines': No module named"),
+        ("{}/missing.py:Lines", "No such file or directory"),
+        ("{}/lines.py:Missing", "is not a class derived from StateMachineBase"),
+        ("{}/lines.py:number", "is not a class derived from StateMachineBase"),
+        ("{}/lines.py:Bare", "Bare does not implement snapshot()"),
+    ],
+)
+def test_mistakes(tmp_path: Path, machine: str, name: str | None, part: str) -> None:
+    config = configure(tmp_path)
+    fill(tmp_path, 5)
+    named = [] if name is None else ["-s", name.format(tmp_path)]
+    assert_fails_in_one_line(run_command("compact", "-c", config, *named, "a"), part)
+    assert_fails_in_one_line(run_command("compact", "-c", config, "-s", machine, "b"), "b")
+
+
+def test_options_that_do_not_fit_and_a_log_that_is_not_there(tmp_path: Path, machine: str) -> None:
+    config = configure(tmp_path, state={"path": machine, "options": {"speed": 1}})
+    assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "there is no log at")
+    fill(tmp_path, 5)
+    assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "does not accept the options ['speed']")

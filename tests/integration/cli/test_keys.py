@@ -1,0 +1,131 @@
+"""``zmqraft init`` and ``zmqraft keys``."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shlex
+import stat
+from pathlib import Path
+
+import pytest
+
+from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, printed, run_command, running_peer
+from zmqraft.protocol.keys import read_authorized_keys
+from zmqraft.protocol.url import split_key
+from zmqraft.server.config.loading import load_settings
+
+
+def mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_a_new_cluster_is_protected(tmp_path: Path) -> None:
+    """The configuration that `init` writes is complete, for peers and for commands on the same machine."""
+    directory = tmp_path / "cluster"
+    (port,) = free_ports(1)
+    assert run_command("init", directory, f"127.0.0.1:{port}").returncode == 0
+    config = directory / "cluster.yaml"
+    with running_peer(config, "a"):
+        assert printed("update", "-c", config, input=b"word") == b"2\n"
+        assert run_command("keys", "new", directory / "keys/reader", "--role", "reader").returncode == 0
+        reader = ("-c", config, "--keys", directory / "keys/reader")
+        assert printed("read", *reader) == b"word\n"
+        assert_fails_in_one_line(run_command("update", *reader, input=b"word"), "has the role reader")
+        url = f"127.0.0.1:{port}"
+        assert_fails_in_one_line(
+            run_command("read", "--url", url, "--timeout", "1.5"), "accepts only encrypted connections"
+        )
+        assert_fails_in_one_line(run_command("read", "--url", url, *reader[2:]), "needs the public key of its peer")
+        # On the machine of a peer, there may be no other key than that of the peer.
+        (directory / "keys/admin").unlink()
+        key = printed("keys", "public", directory / "keys/a").decode().strip()
+        assert [line.split() for line in printed("config", "-c", config).decode().splitlines()] == [
+            ["id", "url", "role", "key"],
+            ["a", f"tcp://{url}", "leader", key],
+        ]
+    assert [mode(directory / name) for name in ("keys", "data", "data/a")] == [0o700] * 3
+
+
+def test_each_program_has_its_own_key(tmp_path: Path) -> None:
+    """Those of peers are not among the authorized keys: the configuration of the cluster has them."""
+    keys = tmp_path / "keys"
+    assert run_command("init", tmp_path, "10.0.0.1", "10.0.0.2").returncode == 0
+    result = run_command("keys", "new", keys / "worker")
+    assert (result.returncode, result.stdout) == (0, b"")
+    result = run_command("keys", "new", keys / "c", "--role", "peer")
+    public = {
+        name: printed("keys", "public", keys / name).decode().strip() for name in ("a", "b", "c", "admin", "worker")
+    }
+    assert f"HOST:PORT?key={public['c']}" in result.stderr.decode()
+    assert len(set(public.values())) == len(public)
+    lines = (keys / "authorized_keys").read_text().splitlines()
+    assert lines[-2:] == [f"admin {public['admin']} admin", f"writer {public['worker']} worker"]
+    settings = load_settings(tmp_path / "cluster.yaml", id="b")
+    assert [split_key(peer.url)[1] for peer in settings.peers] == [public["a"], public["b"]]
+    assert settings.keys is not None
+    assert settings.keys.path == keys / "b"
+    assert (mode(keys), mode(keys / "worker"), mode(keys / "authorized_keys")) == (0o700, 0o600, 0o644)
+    assert_fails_in_one_line(run_command("keys", "new", keys / "worker"), "already exists")
+    assert_fails_in_one_line(run_command("init", tmp_path, "10.0.0.1"), "already exists")
+
+
+def test_a_new_key_gets_a_line_of_its_own(tmp_path: Path) -> None:
+    """Also after an editor has left out the newline at the end of the file."""
+    authorized = tmp_path / "authorized_keys"
+    authorized.write_text(f"reader {'0' * 64} bob")
+    assert run_command("keys", "new", tmp_path / "worker").returncode == 0
+    assert [name for _, name in read_authorized_keys(authorized).values()] == ["bob", "worker"]
+
+
+def test_a_peer_joins(tmp_path: Path) -> None:
+    """In the steps of docs/security.md, "Adding a peer". The command finds out the id of the new peer."""
+    first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
+    assert run_command("init", tmp_path, first).returncode == 0
+    config = tmp_path / "cluster.yaml"
+    assert run_command("keys", "new", tmp_path / "keys/b", "--role", "peer").returncode == 0
+    with running_peer(config, "a"), running_peer(config, "-b", second, "b") as new:
+        assert new.stderr is not None
+        (said,) = itertools.islice((line.decode() for line in new.stderr if b"--add" in line), 1)
+        assert "b is not a member" in said
+        *_, url = shlex.split(said)
+        change = ("config", "-c", config, "--timeout", str(PATIENCE_S), "--add")
+        wrong = url.replace("?", "/c?")
+        assert_fails_in_one_line(run_command(*change, wrong), f"the peer at tcp://{second} is 'b', not 'c'")
+        result = run_command(*change, url)
+        assert result.returncode == 0, result.stderr.decode()
+        assert [line.split()[0] for line in result.stdout.decode().splitlines()] == ["id", "a", "b"]
+        # The command prints how the file should list the members.
+        _, _, peers = result.stderr.decode().partition("  peers:\n")
+        config.write_text(re.sub(r"(?m)(^    - .*\n)+", peers, config.read_text()))
+        assert [(peer.id, peer.url) for peer in load_settings(config, id="b").peers][1:] == [("b", url)]
+        assert run_command("config", "-c", config).stderr == b""
+        assert run_command("config", "-c", config, "--timeout", str(PATIENCE_S), "-d", "b").returncode == 0
+        new.terminate()
+        new.wait()
+        assert len(printed("info", "-c", config, "--timeout", str(PATIENCE_S)).splitlines()) == 2
+        assert printed("update", "-c", config, "--timeout", str(PATIENCE_S), input=b"word")
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "reason"),
+    [
+        ("a", lambda path: path.chmod(0o644), "other users can read this file; run: chmod go-rwx"),
+        ("a", lambda path: path.unlink(), "copy the file here, or create a key"),
+        ("a", lambda path: path.write_text("secret abc"), "line 1: a key has 64 hexadecimal digits"),
+        ("a", lambda path: path.write_text("hush\n"), "line 1: must begin with reader, writer, admin or secret"),
+        ("a", lambda path: path.write_text(""), "must contain one secret key, not 0"),
+        ("a", lambda path: path.write_text(f"secret {'1' * 64}"), "write that one"),
+        ("authorized_keys", lambda path: path.chmod(0o666), "other users can change this file; run: chmod go-w"),
+        ("authorized_keys", lambda path: path.write_text(f"secret {'0' * 64}"), "contains a secret key"),
+        ("authorized_keys", lambda path: path.write_text(f"reader {'0' * 64}\n" * 2), "occurs twice"),
+    ],
+)
+def test_a_peer_refuses_keys_that_are_wrong_or_open_to_others(
+    tmp_path: Path, name: str, change: object, reason: str
+) -> None:
+    assert run_command("init", tmp_path, "127.0.0.1").returncode == 0
+    change(tmp_path / "keys" / name)  # type: ignore[operator]
+    result = run_command("run", "-c", tmp_path / "cluster.yaml", "a")
+    assert_fails_in_one_line(result, reason)
+    assert b"hush" not in result.stderr

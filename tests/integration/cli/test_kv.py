@@ -1,0 +1,141 @@
+"""``zmqraft kv`` against a store in another process."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import (
+    PATIENCE_S,
+    assert_fails_in_one_line,
+    free_ports,
+    run_command,
+    running_peer,
+    started_command,
+    write_config,
+)
+from support.local_cluster import SECRET, running_cluster
+from zmqraft import Client, Replicated, new_request_id
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.runtime.offline import load_class
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    path = write_config(tmp_path_factory.mktemp("store"), [["1", url]], secret="store")
+    with started_command("kv", "run", "-c", path, "1") as process:
+        assert process.stdout is not None
+        assert process.stdout.readline().decode() == f"{url}\n"
+        yield path
+
+
+class Commands:
+    """Runs ``zmqraft kv NAME -c FILE ...``, and returns the standard output."""
+
+    def __init__(self, config: Path) -> None:
+        self._config = config
+
+    def __call__(self, name: str, *arguments: str, input: bytes = b"", status: int = 0) -> bytes:
+        result = run_command("kv", name, "-c", self._config, *arguments, input=input)
+        assert (result.returncode, result.stderr) == (status, b"")
+        return result.stdout
+
+
+@pytest.fixture
+def kv(config: Path) -> Commands:
+    return Commands(config)
+
+
+def test_values(kv: Commands) -> None:
+    assert kv("get", "key", status=1) == b""
+    revision = int(kv("put", "key", "value"))
+    assert kv("get", "key") == b"value\n"
+    assert json.loads(kv("get", "--json", "key")) == {"key": "key", "revision": revision, "data": "value"}
+    request_id = new_request_id().hex()
+    revisions = {kv("put", "--request-id", request_id, "key", input=b"from\0a pipe\n") for _ in range(2)}
+    assert len(revisions) == 1
+    assert kv("get", "key") == b"from\0a pipe\n"
+    kv("put", "key", input=b"\xff")
+    assert kv("get", "key") == b"\xff\n"
+    kv("delete", "key")
+    kv("delete", "key", status=1)
+
+
+def test_changes_of_a_certain_revision(kv: Commands) -> None:
+    first = kv("put", "key", "x", "--revision", "0").decode().strip()
+    assert kv("put", "key", "y", "--revision", "0", status=1) == b""
+    second = kv("put", "key", "y", "--revision", first).decode().strip()
+    kv("delete", "key", "--revision", first, status=1)
+    assert kv("get", "key") == b"y\n"
+    kv("delete", "key", "--revision", second)
+
+
+def test_scanning_and_watching(kv: Commands, config: Path) -> None:
+    first = int(kv("put", "scan/a", "1"))
+    second = int(kv("put", "scan/b", "2"))
+    kv("put", "other", "3")
+    assert kv("scan", "scan/") == b"scan/a\t1\nscan/b\t2\n"
+    assert [json.loads(line)["key"] for line in kv("scan", "scan/", "--json").splitlines()] == [
+        "scan/a",
+        "scan/b",
+    ]
+    assert kv("watch", "scan/", "--count", "2") == b"%d\tscan/a\t1\n%d\tscan/b\t2\n" % (first, second)
+    with started_command("kv", "watch", "-c", config, "scan/a", "--json") as process:
+        assert process.stdout is not None
+        assert json.loads(process.stdout.readline()) == {"key": "scan/a", "revision": first, "data": "1"}
+        last = int(kv("put", "scan/a", "2", "--ttl", "0.5"))
+        assert json.loads(process.stdout.readline()) == {"key": "scan/a", "revision": last, "data": "2"}
+        expired = json.loads(process.stdout.readline())
+        assert expired == {"key": "scan/a", "revision": expired["revision"], "deleted": True}
+
+
+def test_mistakes(config: Path) -> None:
+    assert_fails_in_one_line(run_command("kv", "put", "-c", config, "--request-id", "x", "k", "v"), "--request-id")
+    assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "127.0.0.1:1")
+    assert_fails_in_one_line(run_command("kv", "run", "-c", "/nowhere.yaml"), "/nowhere.yaml")
+    assert_fails_in_one_line(run_command("kv", "get", "-c", config, "\udcff"), "argument 'key'")
+    large = run_command("kv", "put", "-c", config, "key", input=bytes(9_000_000))
+    assert_fails_in_one_line(large, "at most 8388608 are allowed")
+
+
+def test_peers_that_run_something_else(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as (peer,):
+        result = run_command("kv", "get", "-u", peer.url, "-k", SECRET.decode(), "--timeout", "0.5", "key")
+        assert_fails_in_one_line(result, "no answer from")
+
+
+APP = """
+from zmqraft import Replicated, command
+
+
+class Tally(Replicated):
+    def __init__(self):
+        self.total = 0
+
+    @command
+    def add(self, amount):
+        self.total += amount
+        return self.total
+"""
+
+
+def test_an_object_without_a_program(tmp_path: Path) -> None:
+    """The peer keeps its state, and refuses what is not the class of an object."""
+    (tmp_path / "tally.py").write_text(APP)
+    config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{free_ports(1)[0]}"]], secret="store")
+    name = f"{tmp_path / 'tally.py'}:Tally"
+    tally: Any = load_class(name, Replicated)
+    peers = [peer.url for peer in load_settings(config, id="a").peers]
+    for total in (5, 10):
+        with (
+            running_peer(config, "--object", name, "a"),
+            Client(peers, secret="store", deadline_s=PATIENCE_S) as client,
+        ):
+            assert client.apply(tally.add, 5) == total
+    wrong = run_command("run", "-c", config, "--object", name.replace("Tally", "command"), "a")
+    assert_fails_in_one_line(wrong, "is not a class derived from Replicated")

@@ -1,0 +1,135 @@
+"""``zmqraft recover`` restarts a cluster from one survivor, to which peers can then be added."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, run_command, write_config
+from support.local_cluster import wait_for
+from support.logs import batch_of, make_entry, read_all
+from zmqraft.server import build_peer
+from zmqraft.server.config.loading import load_settings
+from zmqraft.storage import FileLog, RaftPersistence
+
+
+@pytest.fixture
+def survivor(tmp_path: Path) -> Path:
+    """The configuration file of a cluster of three, of which only peer "a" has data."""
+    peers = [[name, f"tcp://127.0.0.1:{port}"] for name, port in zip("abc", free_ports(3), strict=True)]
+    config = write_config(tmp_path, peers)
+    data = tmp_path / "data/a"
+    with contextlib.closing(RaftPersistence.open(data / "raft.pers", peer_id="a", cluster=b"")) as state:
+        state.update_peers([(name, url) for name, url in peers], None, None)
+        state.update_vote(3, "b")
+    with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
+        log.append(batch_of(*(make_entry(index, 3, b"%d" % index) for index in range(1, 6))))
+        log.sync()
+    return config
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def recover(config: Path, *arguments: str, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    return run_command("recover", "-c", config, *arguments, input=input)
+
+
+def test_one_of_three_goes_on_and_grows_again(survivor: Path) -> None:
+    record = json.loads(recover(survivor, "--yes", "--json", "a").stdout)
+    assert (record["index"], record["changed"]) == (6, True)
+    url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    new = load_settings(survivor, id="d", bind=url)
+    with build_peer(load_settings(survivor, id="a")) as leader, build_peer(new) as follower:
+        leader.update(b"alone").result(PATIENCE_S)
+        grown = run_command("config", "-c", survivor, "--timeout", str(PATIENCE_S), "--json", "-a", f"{url}/d")
+        assert [peer_id for peer_id, _ in json.loads(grown.stdout)["peers"]] == ["a", "d"], grown
+        leader.update(b"together").result(PATIENCE_S)
+        last = leader.engine.last_applied
+        wait_for(lambda: follower.engine.last_applied >= last, "the new peer to have everything")
+    for peer_id in "ad":
+        data = survivor.parent / "data" / peer_id
+        with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
+            found = [entry.data for entry in read_all(log) if entry.is_state]
+        assert found == [b"1", b"2", b"3", b"4", b"5", b"alone", b"together"]
+
+
+def test_commands_say_who_is_missing(survivor: Path) -> None:
+    with build_peer(load_settings(survivor, id="a")):
+        info = run_command("info", "-c", survivor)
+        assert (
+            "nothing can be changed, too few members answer: 1 of 3, but a majority is 2; unavailable: b (no answer), "
+            "c (no answer)"
+        ) in info.stderr.decode()
+        update = run_command("update", "-c", survivor, "data")
+        assert_fails_in_one_line(update, "zmqraft: there is no leader; no answer from b, c. Gave up after 10 s: ")
+
+
+@pytest.mark.parametrize("answer", [b"", b"n\n"], ids=["no answer", "no"])
+def test_without_a_yes_nothing_is_changed(survivor: Path, answer: bytes) -> None:
+    before = contents(survivor.parent)
+    result = recover(survivor, "a", input=answer)
+    assert (result.returncode, result.stdout) == (1, b"")
+    assert "zmqraft: nothing was changed, because the change was not confirmed" in result.stderr.decode()
+    assert contents(survivor.parent) == before
+
+
+def test_the_warning_says_what_may_be_lost(survivor: Path) -> None:
+    before = contents(survivor.parent)
+    result = recover(survivor, "a", input=b"y\n")
+    assert result.returncode == 0, result
+    said = result.stderr.decode()
+    for line in (
+        "This is a last resort. Use it only if a majority of the cluster is lost for good.",
+        "The members are a, b, c.",
+        "The log of peer 'a' ends with entry 5 of term 3.",
+        "Entries that only the other peers had are lost, even if they were acknowledged.",
+        "Some entries may never have been committed. From now on, they count as committed.",
+        "Old members that are not among the new ones must never run again with their old data.",
+        "zmqraft: entry 6 of term 1003 has the new members. Start them with their data",
+    ):
+        assert line in said
+    # Standard output names the copies. They equal the original files.
+    copies = [Path(line) for line in result.stdout.decode().splitlines()]
+    assert [path.name.partition("-")[0] for path in copies] == ["raft.pers", "00000000000001.rlog"]
+    for copy in copies:
+        assert copy.read_bytes() in before.values()
+    again = recover(survivor, "a")
+    assert (again.returncode, again.stdout) == (0, b"")
+    assert again.stderr.decode() == "zmqraft: nothing to change: these are already the members\n"
+
+
+def test_a_peer_that_runs_is_refused(survivor: Path) -> None:
+    with build_peer(load_settings(survivor, id="a")):
+        result = recover(survivor, "-y", "a")
+    assert_fails_in_one_line(result, str(survivor.parent / "data/a"), "in use by another process")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["b"], "there is no data of peer 'b': "),
+        (["x"], "raft.id: 'x' is not in the list of peers (a, b, c); to join them as a new peer, set bind"),
+        (["a", "--peers", "127.0.0.1:1/b"], "this is the data of 'a', so the new members must include it, not only b"),
+        (["a", "--ns", "other"], "the top-level key 'other' is missing"),
+    ],
+)
+def test_what_makes_no_sense_is_one_line(survivor: Path, arguments: list[str], reason: str) -> None:
+    before = contents(survivor.parent)
+    result = recover(survivor, "-y", *arguments)
+    assert_fails_in_one_line(result, "zmqraft: ", reason)
+    assert result.returncode == 2
+    assert contents(survivor.parent) == before
+
+
+def test_damaged_data_is_one_line(survivor: Path) -> None:
+    path = survivor.parent / "data/a/snap"
+    path.write_bytes(b"not a snapshot" * 20)
+    before = contents(survivor.parent)
+    assert_fails_in_one_line(recover(survivor, "-y", "a"), str(path))
+    assert contents(survivor.parent) == before

@@ -1,0 +1,250 @@
+"""``zmqraft run`` starts, says so, and closes cleanly. Each mistake ends it with one clear line."""
+
+from __future__ import annotations
+
+import json
+import resource
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import (
+    PATIENCE_S,
+    assert_fails_in_one_line,
+    free_ports,
+    run_command,
+    running_peer,
+    started_program,
+    stop,
+    write_config,
+)
+from support.local_cluster import wait_for
+from zmqraft.cli.run import _watchdog, run_peer
+from zmqraft.client import ZmqRaftClient
+from zmqraft.errors import CorruptionError
+from zmqraft.server import build_peer
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.storage import FileLog
+
+
+@pytest.fixture
+def one(tmp_path: Path) -> Path:
+    """The configuration file of peer "a", which is alone in its cluster."""
+    return write_config(tmp_path, [["a", f"tcp://127.0.0.1:{free_ports(1)[0]}"]])
+
+
+def test_a_peer_says_its_url_and_closes_when_asked(one: Path, tmp_path: Path) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):
+        with running_peer(one, "a") as process:
+            assert stop(process, number) == (0, b"")
+    FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap").close()
+
+
+def test_systemd_hears_that_the_peer_is_ready_and_then_that_it_takes_its_turns(one: Path, tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(tmp_path / "notify"))
+        systemd.settimeout(PATIENCE_S)
+        environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "60000000"}
+        with running_peer(one, "a", environment=environment) as process:
+            assert systemd.recv(100) == b"READY=1"
+            assert stop(process, signal.SIGTERM) == (0, b"")
+        with running_peer(one, "a", environment={**environment, "WATCHDOG_USEC": "200000"}) as process:
+            while systemd.recv(100) != b"READY=1":
+                pass  # the watchdog also hears from a peer that starts
+            assert [systemd.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
+            # From here on nobody reads, so the peer may warn that it cannot send.
+            assert stop(process, signal.SIGTERM)[0] == 0
+
+
+def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hangs, end = threading.Event(), threading.Event()
+
+    def hang() -> None:
+        hangs.set()
+        end.wait(PATIENCE_S)
+
+    def hears_nothing() -> bool:
+        try:
+            return not systemd.recv(100)
+        except TimeoutError:
+            return True
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, build_peer(load_settings(one, id="a")) as peer:
+        systemd.bind("")  # Linux chooses a name, which begins with a null byte
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
+        monkeypatch.setenv("WATCHDOG_USEC", "100000")
+        with _watchdog(lambda: peer):
+            systemd.settimeout(PATIENCE_S)
+            assert systemd.recv(100) == b"WATCHDOG=1"
+            peer.call_soon(hang)
+            assert hangs.wait(PATIENCE_S)
+            systemd.settimeout(1)
+            wait_for(hears_nothing, "silence")  # there may be messages from before
+            end.set()
+            systemd.settimeout(PATIENCE_S)
+            assert systemd.recv(100) == b"WATCHDOG=1"
+
+
+@pytest.mark.parametrize("module", ["click", "zmqraft.server.runtime.builder"])
+def test_a_peer_closes_when_asked_while_it_loads_its_modules(one: Path, module: str) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "zmqraft", "run", "-c", str(one), "a"]
+    with started_program(command) as process:
+        assert process.stderr is not None
+        while not process.stderr.readline().endswith(b" %s\n" % module.encode()):
+            assert process.poll() is None
+        status, _ = stop(process, signal.SIGTERM)
+    assert status == 0
+
+
+def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
+    ports = free_ports(3)
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
+    config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{ports[0]}"]], data=data, id="a")
+    bound = ("-b", f"127.0.0.1:{ports[1]}", "-p", f"127.0.0.1:{ports[2]}")
+    with running_peer(config, *bound, "--log-level", "debug", "--log-format", "json") as process:
+        with socket.socket() as free:
+            free.bind(("127.0.0.1", ports[0]))
+        for port in ports[1:]:
+            socket.create_connection(("127.0.0.1", port)).close()
+        status, stderr = stop(process, signal.SIGTERM)
+    assert status == 0
+    for line in stderr.splitlines():
+        assert {"time", "level", "logger", "message"} <= json.loads(line).keys()
+    with build_peer(load_settings(config)):
+        pass
+
+
+def test_a_peer_that_cannot_write_any_more_ends_and_says_why(one: Path, tmp_path: Path) -> None:
+    settings = load_settings(one, id="a")
+    url = settings.peers[0].url
+    with running_peer(one, "a") as process, ZmqRaftClient(url, deadline_s=PATIENCE_S) as client:
+        client.request_update(None, b"fits")
+        # From now on, writing fails with EFBIG, as it would with ENOSPC on a full disk.
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
+        update = client.submit_update(b"does not")
+        _, stderr = process.communicate(timeout=PATIENCE_S)
+        assert process.returncode == 1
+        assert not update.done()
+    (line,) = stderr.decode().splitlines()
+    assert "CRITICAL zmqraft.server.runtime.peer: a: stopped: " in line
+    assert str(tmp_path / "data/a") in line
+    assert "File too large" in line
+    with build_peer(settings), ZmqRaftClient(url, deadline_s=PATIENCE_S) as client:
+        assert [entry.data for entry in client.request_entries() if entry.is_state] == [b"fits"]
+
+
+ONE = [{"id": "a", "url": "tcp://127.0.0.1:1"}]
+MISTAKES: list[tuple[str, dict[str, Any], list[str], str]] = [
+    ("unknown key", {"electionTimeotMin": 1}, ["a"], "raft.electionTimeotMin: unknown setting; did you mean"),
+    ("no id", {}, [], "raft.id: is missing"),
+    ("unknown id", {}, ["x"], "raft.id: 'x' is not in the list of peers (a)"),
+    (
+        "two peers with one url",
+        {"peers": [*ONE, ["b", "127.0.0.1:1"]]},
+        ["a"],
+        "raft.peers[1].url: 'tcp://127.0.0.1:1' is already",
+    ),
+    ("bad bind", {}, ["a", "-b", "127.0.0.1:1:1"], "raft.router.bind: invalid url"),
+    ("bad pub", {}, ["a", "-p", "x:y"], "raft.broadcast.url: invalid url"),
+    ("bad www", {}, ["a", "-w", "x"], "invalid url 'x'"),
+    ("namespace", {}, ["a", "--ns", "other"], "the top-level key 'other' is missing"),
+]
+
+
+@pytest.mark.parametrize(("settings", "arguments", "line"), [m[1:] for m in MISTAKES], ids=[m[0] for m in MISTAKES])
+def test_a_mistake_in_the_settings_is_one_line(
+    tmp_path: Path, settings: dict[str, Any], arguments: list[str], line: str
+) -> None:
+    config = write_config(tmp_path, **{"peers": ONE, **settings})
+    result = run_command("run", "-c", config, *arguments)
+    assert_fails_in_one_line(result, f"zmqraft: {config}: ", line)
+    assert not (tmp_path / "data").exists()
+
+
+def test_what_is_in_use_by_a_running_peer(one: Path, tmp_path: Path) -> None:
+    data = str(tmp_path / "data" / "a")
+    (tmp_path / "other").mkdir()
+    settings = load_settings(one, id="a", pub=f"127.0.0.1:{free_ports(1)[0]}")
+    with build_peer(settings):
+        free = f"127.0.0.1:{free_ports(1)[0]}"
+        assert_fails_in_one_line(run_command("run", "-c", one, "a", "-b", free), data)
+        other = write_config(tmp_path / "other", [["a", settings.peers[0].url]])
+        assert_fails_in_one_line(run_command("run", "-c", other, "a"), settings.peers[0].url, "another program uses")
+        pub = str(settings.broadcast.url)
+        assert_fails_in_one_line(
+            run_command("run", "-c", other, "a", "-b", free, "-p", pub), pub, "another program uses"
+        )
+    # The failed starts have not bound the peer's id to the wrong url.
+    with build_peer(load_settings(write_config(tmp_path / "other", [["a", f"tcp://{free}"]]), id="a")):
+        pass
+
+
+def test_an_address_of_another_machine_is_one_line(tmp_path: Path) -> None:
+    config = write_config(tmp_path, [["a", "tcp://192.0.2.1:8047"]])
+    assert_fails_in_one_line(run_command("run", "-c", config, "a"), "tcp://192.0.2.1:8047")
+
+
+def test_a_directory_that_cannot_be_written_is_one_line(one: Path, tmp_path: Path) -> None:
+    (tmp_path / "data").write_text("a file, where the directory should be")
+    assert_fails_in_one_line(run_command("run", "-c", one, "a"), str(tmp_path / "data" / "a"))
+
+
+@pytest.mark.parametrize(
+    ("peer_id", "secret"), [("b", "hush"), ("a", "another")], ids=["another peer", "another secret"]
+)
+def test_data_of_another_cluster_is_one_line(tmp_path: Path, peer_id: str, secret: str) -> None:
+    url, data = f"tcp://127.0.0.1:{free_ports(1)[0]}", {"path": str(tmp_path / "data")}
+    with build_peer(load_settings(write_config(tmp_path, [["a", url]], secret="hush", data=data), id="a")):
+        pass
+    config = write_config(tmp_path, [[peer_id, url]], secret=secret, data=data)
+    assert_fails_in_one_line(run_command("run", "-c", config, peer_id), str(tmp_path / "data"))
+
+
+def test_damaged_data_is_one_line(one: Path, tmp_path: Path) -> None:
+    directory = tmp_path / "data" / "a"
+    directory.mkdir(parents=True)
+    (directory / "snap").write_bytes(b"not a snapshot, but long enough to be one" * 10)
+    assert_fails_in_one_line(run_command("run", "-c", one, "a"), str(directory / "snap"))
+
+
+class FailingPeer:
+    """A peer that fails as soon as it has started."""
+
+    url = "tcp://127.0.0.1:8047"
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+    def on(self, event: str, listener: Callable[[], None]) -> None:
+        listener()
+
+    def start(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def wait_closed(self, timeout_s: float) -> bool:
+        return True
+
+
+@pytest.mark.parametrize(
+    ("indexes", "starts"), [([5, 5], 2), ([5, 7, 5], 3), ([None], 1)], ids=["again", "another, then again", "no entry"]
+)
+def test_a_peer_whose_log_is_damaged_starts_anew_but_once_for_each_entry(
+    indexes: list[int | None], starts: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    peers = [FailingPeer(CorruptionError("damaged", path="a file", index=index)) for index in indexes]
+    left = iter(peers)
+    monkeypatch.setattr("zmqraft.server.runtime.builder.build_peer", lambda *_, **__: next(left))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    assert run_peer(Settings(id="1", peers=(PeerAddress("1", FailingPeer.url),), data=DataSettings("unused"))) == 1
+    assert len(list(left)) == len(peers) - starts
+    assert capsys.readouterr().out == f"{FailingPeer.url}\n"

@@ -1,0 +1,295 @@
+"""What only the asyncio clients have: cancellation at any point, and an edge-triggered descriptor."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Coroutine
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from support.both_clients import Clients, until
+from support.fake_peers import SECRET, FakePeers, Frames
+from zmqraft.asyncio import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.asyncio.loop_driver import LoopSignal
+from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
+from zmqraft.errors import ClosedError
+from zmqraft.protocol import new_request_id
+
+LONG_S = 60.0
+
+
+def run(scenario: Coroutine[Any, Any, None]) -> None:
+    Clients("asyncio").run(scenario)
+
+
+def loop_driver() -> Any:
+    """Return what queues and limits need of a driver."""
+    loop = asyncio.get_running_loop()
+    return SimpleNamespace(new_signal=lambda: LoopSignal(loop), can_wait=lambda: True, now=loop.time)
+
+
+class TestUpdates:
+    def test_more_replies_than_a_turn_takes_are_taken_without_another_edge(
+        self, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """The descriptor signals only once for several replies, and no timeout of the session helps."""
+        monkeypatch.setattr("zmqraft.client.io.driver._TURN_MESSAGES_MAX", 1)
+
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout_ms=10 * LONG_S * 1000) as client:
+                for first in range(1, 1000, 100):
+                    futures = [await client.submit_update(b"data") for _ in range(100)]
+                    assert [await future for future in futures] == list(range(first, first + 100))
+                assert client.counters.repeated_requests == 0
+
+        run(scenario())
+
+    def test_replies_that_come_while_the_loop_is_busy_are_not_missed(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+                await client.request_config()
+                for number in range(200):
+                    future = await client.submit_update(b"%d" % number)
+                    await asyncio.sleep(0)
+                    if number % 10 == 0:  # block the event loop, so that the reply is there when it continues
+                        while scripted["1"].count(b"=") <= number:
+                            pass
+                    await future
+
+        run(scenario())
+
+    def test_random_cancellation(self, scripted: FakePeers, seed: int) -> None:
+        """Whatever is cancelled and when, the client keeps working, and repeated updates have one entry for each id."""
+
+        async def scenario() -> None:
+            random = Random(seed)
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S, in_flight_max=20) as client:
+                ids = [new_request_id() for _ in range(300)]
+                tasks = [asyncio.ensure_future(client.request_update(each, b"data")) for each in ids]
+                while not all(task.done() for task in tasks):
+                    for task in random.sample(tasks, 10):
+                        task.cancel()
+                    await asyncio.sleep(random.choice((0, 0, 0.001)))
+                await asyncio.gather(*tasks, return_exceptions=True)
+                assert client._limit.count == 0
+                indexes = await asyncio.gather(*(client.request_update(each, b"data") for each in ids))
+                assert sorted(indexes) == list(range(1, 301))
+                assert client._limit.count == 0
+                assert client._session.request_count == 0
+
+        run(scenario())
+
+
+class TestManyUpdates:
+    def test_indexes_come_while_an_asynchronous_source_waits(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            go_on = asyncio.Event()
+
+            async def source() -> AsyncIterator[bytes]:
+                yield b"first"
+                yield b"second"
+                await go_on.wait()
+                yield b"third"
+
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+                indexes = client.request_updates(source())
+                assert [await indexes.__anext__(), await indexes.__anext__()] == [1, 2]
+                reading = asyncio.ensure_future(indexes.__anext__())
+                await asyncio.sleep(0)
+                reading.cancel()  # this cancels the read, not the item for which it waits
+                with pytest.raises(asyncio.CancelledError):
+                    await reading
+                go_on.set()
+                assert [index async for index in indexes] == [3]
+
+        run(scenario())
+
+    def test_closing_ends_the_wait_for_the_source(self, scripted: FakePeers) -> None:
+        ended = []
+
+        async def source() -> AsyncIterator[bytes]:
+            try:
+                yield b"first"
+                await asyncio.Event().wait()
+            finally:
+                ended.append(True)
+
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+                async with client.request_updates(source()) as indexes:
+                    assert await indexes.__anext__() == 1
+                    reading = asyncio.ensure_future(indexes.__anext__())
+                    await asyncio.sleep(0.01)
+                assert ended == [True]
+                with pytest.raises(ClosedError):
+                    await reading
+
+        run(scenario())
+
+    def test_an_async_source_that_fails(self, scripted: FakePeers) -> None:
+        async def source() -> AsyncIterator[bytes]:
+            yield b"first"
+            raise KeyError("broken")
+
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+                indexes = client.request_updates(source())
+                assert await indexes.__anext__() == 1
+                with pytest.raises(KeyError):
+                    await indexes.__anext__()
+                assert [index async for index in indexes] == []
+
+        run(scenario())
+
+    def test_a_read_that_is_cancelled_while_it_waits_for_room_loses_no_item(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S, in_flight_max=1) as client:
+                scripted["1"].silent = True
+                indexes = client.request_updates([b"0", b"1", b"2"])
+                reading = asyncio.ensure_future(indexes.__anext__())
+                await until(lambda: client._limit.count == 1)
+                await asyncio.sleep(0.01)
+                reading.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await reading
+                scripted["1"].silent = False
+                assert [index async for index in indexes] == [1, 2, 3]
+                assert [entry.data for entry in scripted.log] == [b"0", b"1", b"2"]
+
+        run(scenario())
+
+
+class TestReading:
+    def test_a_read_that_is_cancelled_loses_nothing(self, scripted: FakePeers, seed: int) -> None:
+        scripted.fill(2000)
+
+        async def scenario() -> None:
+            random = Random(seed)
+            async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
+                seen: list[int] = []
+                while len(seen) < 2000:
+                    reading = asyncio.ensure_future(subscriber.get())
+                    if random.random() < 0.2:
+                        await asyncio.sleep(random.choice((0, 0.001)))
+                        reading.cancel()
+                    try:
+                        seen.append((await reading).index)
+                    except asyncio.CancelledError:
+                        continue
+                assert seen == list(range(1, 2001))
+
+        run(scenario())
+
+    def test_two_readers_at_a_time_are_refused(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
+                reading = asyncio.ensure_future(subscriber.get())
+                await asyncio.sleep(0)
+                with pytest.raises(RuntimeError, match="only one task"):
+                    await subscriber.get()
+                scripted.commit(b"data")
+                assert (await reading).index == 1
+
+        run(scenario())
+
+
+class TestClosing:
+    def test_a_client_that_is_not_closed_warns(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            client = ZmqRaftClient(scripted.urls, secret=SECRET)
+            await client.request_config()
+            with pytest.warns(ResourceWarning, match="was not closed"):
+                del client
+            await asyncio.sleep(0)
+
+        run(scenario())
+
+    def test_a_client_that_outlives_its_loop_warns(self, scripted: FakePeers) -> None:
+        async def make() -> ZmqRaftClient:
+            client = ZmqRaftClient(scripted.urls, secret=SECRET)
+            await client.request_config()
+            return client
+
+        client = asyncio.run(make())
+        with pytest.warns(ResourceWarning, match="was not closed"):
+            del client
+
+    def test_a_client_needs_a_running_loop(self, scripted: FakePeers) -> None:
+        with pytest.raises(RuntimeError):
+            ZmqRaftClient(scripted.urls, secret=SECRET)
+
+    def test_an_internal_failure_ends_all_requests(self, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET) as client:
+                await client.request_config()
+
+                def broken(frames: Frames, now: float) -> None:
+                    raise ZeroDivisionError
+
+                client._session.receive = broken  # type: ignore[method-assign]
+                with pytest.raises(ClosedError, match="ZeroDivisionError"):
+                    await client.request_config()
+
+        run(scenario())
+
+
+class TestTheLimit:
+    def test_updates_are_admitted_in_order(self) -> None:
+        async def scenario() -> None:
+            limit = InFlightLimit(loop_driver(), 2, 100)
+            order: list[int] = []
+
+            async def enter(number: int, size: int) -> None:
+                await limit.acquire(size, float("inf"))
+                order.append(number)
+
+            await limit.acquire(60, math.inf)
+            tasks = [asyncio.ensure_future(enter(number, size)) for number, size in enumerate((60, 10, 10))]
+            await asyncio.sleep(0)
+            tasks[0].cancel()
+            await asyncio.sleep(0.01)
+            assert order == [1]
+            limit.release(60)
+            await asyncio.sleep(0.01)
+            assert order == [1, 2]
+            limit.release(10)
+            limit.release(10)
+            assert limit.count == 0
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+        run(scenario())
+
+    def test_an_update_that_is_cancelled_when_admitted_takes_no_room(self) -> None:
+        async def scenario() -> None:
+            limit = InFlightLimit(loop_driver(), 1, 100)
+            # One that is larger than the limit is admitted when it is alone.
+            await limit.acquire(1000, math.inf)
+            waiting = asyncio.ensure_future(limit.acquire(1, math.inf))
+            await asyncio.sleep(0)
+            limit.release(1000)
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+            assert limit.count == 0
+
+        run(scenario())
+
+
+def test_a_queue_returns_all_items_before_its_error() -> None:
+    async def scenario() -> None:
+        queue: ItemQueue[int] = ItemQueue(loop_driver())
+        reading = asyncio.ensure_future(queue.get())
+        await asyncio.sleep(0)
+        queue.put(1)
+        queue.put(2)
+        queue.set_exception(ClosedError("over"))
+        assert [await reading, await queue.get()] == [1, 2]
+        for _ in range(2):
+            with pytest.raises(ClosedError):
+                await queue.get()
+
+    run(scenario())

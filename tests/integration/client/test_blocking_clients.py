@@ -1,0 +1,334 @@
+"""What only the blocking clients have: futures, threads and interrupts; and their options and sockets."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+import textwrap
+import threading
+from collections.abc import Iterator
+from concurrent.futures import CancelledError, Future, wait
+from pathlib import Path
+from typing import Any, NoReturn, cast
+
+import pytest
+import zmq
+
+from support.command import free_ports
+from support.fake_peers import SECRET, FakePeers, fake_peers
+from support.local_cluster import wait_for
+from support.process import run_python
+from zmqraft.client import ClientOptions, ZmqBaseSocket, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.client.arguments import ClientKeywords, Urls
+from zmqraft.client.io.io_thread import IoThread, RequestFuture
+from zmqraft.client.session.requests import UpdateRequest
+from zmqraft.errors import ClosedError, ConfigurationError, LocalProtocolError
+
+#: A deadline that passes only if a test fails.
+LONG_S = 60.0
+
+
+@pytest.fixture
+def client(scripted: FakePeers) -> Iterator[ZmqRaftClient]:
+    with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as running:
+        yield running
+
+
+def dead_url() -> str:
+    return f"tcp://127.0.0.1:{free_ports(1)[0]}"
+
+
+class TestFutures:
+    def test_cancelling(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
+        client.request_update(None, b"first")
+        scripted["1"].script[b"="] = lambda arguments: []
+        future = client.submit_update(b"data")
+        wait_for(lambda: scripted["1"].count(b"=") == 2, "the update at the peer")
+        assert future.cancel()
+        assert future.cancel()
+        assert wait([future], LONG_S).done
+        with pytest.raises(CancelledError):
+            future.result()
+        del scripted["1"].script[b"="]
+        assert client.request_update(None, b"next") == 2
+        assert client._session.request_count == 0
+
+    def test_callbacks_may_submit_but_not_wait(self, client: ZmqRaftClient) -> None:
+        outcomes: list[object] = []
+        done = threading.Event()
+
+        def callback(future: Future[int]) -> None:
+            for waits in (
+                lambda: client.request_update(None, b"no"),
+                lambda: next(client.request_entries()),
+                lambda: next(client.request_updates([b"no"])),
+                client.request_config,
+            ):
+                with pytest.raises(RuntimeError, match="callback"):
+                    waits()
+            outcomes.append(client.submit_update(b"yes"))
+            done.set()
+
+        client.submit_update(b"data").add_done_callback(callback)
+        assert done.wait(LONG_S)
+        (second,) = outcomes
+        assert isinstance(second, Future)
+        assert second.result(LONG_S) == 2
+
+    def test_a_chain_of_callbacks_is_not_held_up_by_the_limit(self, scripted: FakePeers) -> None:
+        indexes: list[int] = []
+        done = threading.Event()
+        with ZmqRaftClient(scripted.urls, secret=SECRET, in_flight_max=1, deadline_s=LONG_S) as client:
+
+            def go_on(future: Future[int]) -> None:
+                indexes.append(future.result())
+                if len(indexes) < 50:
+                    client.submit_update(b"data").add_done_callback(go_on)
+                else:
+                    done.set()
+
+            client.submit_update(b"data").add_done_callback(go_on)
+            assert done.wait(LONG_S)
+        assert indexes == list(range(1, 51))
+
+    def test_those_that_are_cancelled_while_the_client_is_closed_end_as_well(self, scripted: FakePeers) -> None:
+        """The client can no longer be told, and has just heard that it has to send the updates one by one."""
+        may_answer = threading.Event()
+        scripted.is_ours = True
+        scripted["1"].script[b"="] = lambda _: []
+        scripted["1"].script[b"zmqraft.updates"] = lambda _: [[b""]] if may_answer.wait(LONG_S) else []
+        client = ZmqRaftClient(scripted.urls, secret=SECRET)
+        futures = [client.submit_update(b"data") for _ in range(100)]
+        wait_for(lambda: scripted["1"].count(b"zmqraft.updates"), "the updates at the peer")
+        client._driver.call_if_open = lambda command: None  # type: ignore[method-assign]
+        assert all(future.cancel() for future in futures)
+        may_answer.set()
+        wait_for(lambda: {type(each) for each in [*client._session._table.values()]} <= {UpdateRequest}, "the answers")
+        client.close()
+        assert not wait(futures, LONG_S).not_done
+
+    def test_an_outcome_that_comes_after_a_cancellation_is_swallowed(self) -> None:
+        futures = [RequestFuture() for _ in range(2)]
+        for future in futures:
+            assert future.cancel()
+        futures[0].set_result(1)
+        futures[1].set_exception(ClosedError("closed"))
+        assert [future.cancelled() for future in futures] == [True, True]
+
+    def test_from_many_threads(self, client: ZmqRaftClient) -> None:
+        indexes: list[int] = []
+
+        def work() -> None:
+            for _ in range(50):
+                indexes.append(client.request_update(None, b"data"))
+
+        threads = [threading.Thread(target=work) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert sorted(indexes) == list(range(1, 401))
+
+
+class TestClosing:
+    def test_a_client_that_is_not_closed_warns(self, scripted: FakePeers) -> None:
+        clients = [ZmqRaftClient(scripted.urls, secret=SECRET)]
+        thread = clients[0]._driver._thread
+        with pytest.warns(ResourceWarning, match="ZmqRaftClient"):
+            clients.clear()
+        thread.join(LONG_S)
+        assert not thread.is_alive()
+
+    def test_a_program_can_end_without_closing_its_client(self, tmp_path: Path) -> None:
+        code = """
+            from zmqraft.client import ZmqRaftClient
+            client = ZmqRaftClient("127.0.0.1:1")
+            future = client.submit_update(b"data")
+            print("end")
+        """
+        done = run_python(textwrap.dedent(code), tmp_path)
+        assert (done.returncode, done.stdout) == (0, "end\n")
+
+    def test_an_interrupt_while_items_are_taken_closes_the_stream(self, client: ZmqRaftClient) -> None:
+        def source() -> Iterator[bytes]:
+            yield from [b"data"] * 5
+            raise KeyboardInterrupt
+
+        stream = client.request_updates(source())
+        with pytest.raises(KeyboardInterrupt):
+            next(stream)
+        with pytest.raises(ClosedError):
+            next(stream)
+        wait_for(lambda: client._session.request_count == client._limit.count == 0, "the end of all updates")
+
+
+class TestOptions:
+    @pytest.mark.parametrize(
+        "urls",
+        [[], {}, "", "http://h:1", ["h:0"], [("1", "h:99999")], "tcp://*:8047", [{"id": "1", "url": "h"}], [b"h"]],
+        ids=repr,
+    )
+    def test_wrong_urls(self, urls: Any) -> None:
+        with pytest.raises(ConfigurationError):
+            ZmqRaftClient(urls)
+
+    def test_urls_in_all_forms(self, scripted: FakePeers) -> None:
+        url = scripted["1"].url.removeprefix("tcp://")
+        several: list[Urls] = [url, [url], [("a", url)], {"a": url}, iter([url]), url.replace("127.0.0.1", "localhost")]
+        for urls in several:
+            with ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+                assert client.request_config().is_leader
+
+    @pytest.mark.parametrize(
+        ("name", "values"),
+        [
+            ("timeout_ms", [0, -1, float("inf"), "500"]),
+            ("server_election_grace_delay_ms", [0]),
+            ("broadcast_timeout_ms", [0]),
+            ("heartbeat_ms", [-1]),
+            ("deadline_s", [0, -1, "1", float("nan")]),
+            ("secret", [5]),
+            ("in_flight_max", [0, 1.5, True]),
+        ],
+    )
+    def test_wrong_values(self, name: str, values: list[Any]) -> None:
+        for value in values:
+            with pytest.raises(ConfigurationError, match=name.removesuffix("_s")):
+                ClientOptions(**{name: value})
+
+    def test_wrong_arguments(self, client: ZmqRaftClient) -> None:
+        for in_flight in (0, 1.5, True, None):
+            with pytest.raises(ConfigurationError, match="in_flight"):
+                client.request_updates([], cast(int, in_flight))
+        with pytest.raises(ConfigurationError, match="deadline"):
+            client.request_updates([], deadline_s=0)
+        for wrong in ({"previous_index": -1}, {"previous_index": 2**53}, {"count": 0}, {"snapshot_offset": -1}):
+            with pytest.raises(LocalProtocolError, match=next(iter(wrong))):
+                client.request_entries(**wrong)
+        with pytest.raises(LocalProtocolError):
+            ZmqRaftSubscriber("localhost", last_index=-1)
+        with (
+            ZmqRaftSubscriber("localhost") as subscriber,
+            pytest.raises(ConfigurationError, match="not a consumer"),
+        ):
+            subscriber.done(1)
+        with pytest.raises(ConfigurationError, match="one url, not 2"):
+            ZmqRaftPeerClient(["a", "b"])
+        with pytest.raises(ConfigurationError, match=r"socket option .*-7"):
+            ZmqRaftClient("localhost", socket_options={zmq.SNDHWM: -7})
+
+    def test_an_object_can_be_shared_and_changed(self, scripted: FakePeers) -> None:
+        options = ClientOptions(secret=b"wrong", deadline_s=LONG_S)
+        with ZmqRaftClient(scripted.urls, options, secret=SECRET) as client:
+            assert client.request_config().is_leader
+        assert options.secret == b"wrong"
+
+    def test_keywords_and_fields_are_the_same(self) -> None:
+        assert list(ClientKeywords.__annotations__) == [field.name for field in dataclasses.fields(ClientOptions)]
+
+
+class InterruptedSocket:
+    """A socket whose first ``send`` is interrupted, either before or after it has sent the byte."""
+
+    def __init__(self, inner: socket.socket, sent: bool) -> None:
+        self._inner = inner
+        self._sent = sent
+        self.interruptions = 0
+
+    def send(self, data: bytes) -> int:
+        if self.interruptions:
+            return self._inner.send(data)
+        self.interruptions += 1
+        if self._sent:
+            self._inner.send(data)
+        raise KeyboardInterrupt
+
+    def close(self) -> None:
+        self._inner.close()
+
+
+def close_in_time(client: ZmqRaftClient) -> bool:
+    """Return whether `close` returns. It runs in a thread, so that a failing test does not hang."""
+    closing = threading.Thread(target=client.close, daemon=True)
+    closing.start()
+    closing.join(LONG_S)
+    return not closing.is_alive()
+
+
+def call_until_it_sleeps(thread: IoThread) -> NoReturn:
+    """Call until the thread has to be woken, which raises the interrupt.
+
+    A thread that is awake takes commands directly.
+    """
+    while True:
+        thread.call(lambda _now: None)
+
+
+@pytest.mark.parametrize(("sent", "used"), [(False, True), (True, True), (False, False)])
+def test_a_client_can_be_used_and_closed_after_an_interrupt_in_the_middle_of_waking_its_thread(
+    sent: bool, used: bool
+) -> None:
+    with fake_peers(1) as peers:
+        client = ZmqRaftClient(peers.urls, secret=SECRET, deadline_s=LONG_S)
+        thread = client._driver
+        interrupted = InterruptedSocket(thread._wake_out, sent)
+        thread._wake_out = cast(socket.socket, interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            call_until_it_sleeps(thread)
+        if used:
+            done = threading.Event()
+            thread.call(lambda _now: done.set())
+            assert done.wait(LONG_S)
+        assert close_in_time(client)
+
+
+#: A server that disappears again and again while a client reads from it.
+CONNECTIONS_THAT_END = """
+import threading
+import time
+
+import zmq
+
+from zmqraft.client.io.sockets import ZmqBaseSocket
+
+with zmq.Context() as servers, zmq.Context() as clients:
+    for _ in range(20):
+        router = servers.socket(zmq.ROUTER)
+        router.linger = 0
+        router.sndhwm = 0
+        port = router.bind_to_random_port("tcp://127.0.0.1")
+        with ZmqBaseSocket(zmq.DEALER, clients, f"tcp://127.0.0.1:{port}") as client:
+            while not client.try_send([b"hello"]):
+                time.sleep(0.001)
+                client.advance(time.monotonic())
+            identity = router.recv_multipart()[0]
+            for _ in range(200):
+                router.send_multipart([identity, *[b"frame"] * 200])
+            closing = threading.Thread(target=router.close)
+            closing.start()
+            while client.socket.poll(50):
+                client.receive()
+            closing.join()
+print("survived")
+"""
+
+
+class TestSocketBase:
+    def test_a_connection_that_ends_within_a_message_does_not_end_the_process(self, tmp_path: Path) -> None:
+        """libzmq used to abort the process in nearly every run: "Assertion failed: !_more (src/fq.cpp:80)"."""
+        result = run_python(CONNECTIONS_THAT_END, tmp_path)
+        assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
+
+    def test_nothing_is_taken_without_a_connection(self) -> None:
+        with ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
+            one.advance(0.0)
+            assert not one.try_send([b"message"])
+            assert one.receive() is None
+        assert one.closed
+        for use in (one.receive, lambda: one.try_send([b"message"])):
+            with pytest.raises(ClosedError):
+                use()
+
+    def test_a_wrong_url(self) -> None:
+        with pytest.raises(ConfigurationError):
+            ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), "http://nonsense")

@@ -1,0 +1,81 @@
+"""If fdatasync fails, the peer stops at once and loses nothing. strace injects the failure.
+
+Only one call fails, and the next ones would succeed, as after the kernel has dropped what it could not write.
+
+    ZMQRAFT_FAULTS=all pytest tests/integration/faults/test_failing_sync.py -s
+
+lets each of the first 50 calls fail (default: some of them), and prints how long the peer took to stop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+from pathlib import Path
+
+import pytest
+
+from support.local_cluster import wait_for
+from support.process_cluster import ProcessCluster, Writer, check_entries
+
+#: strace counts the calls of each thread separately. The first ones fail while the peer starts.
+CALLS = range(1, 51) if os.environ.get("ZMQRAFT_FAULTS") == "all" else (1, 3, 7, 30)
+#: For this many bytes, a leader syncs in a separate thread.
+LARGE = 100_000
+
+_LINE = re.compile(r"\d+ +(?P<time>\d+\.\d+) (?P<what>.*)")
+
+
+def strace(call: int, output: Path) -> list[str]:
+    """Return a command under which the ``call``-th fdatasync of each thread fails."""
+    options = ["-e", "signal=none", "-e", "trace=fdatasync", "-e", f"inject=fdatasync:error=EIO:when={call}"]
+    return ["strace", "-D", "-f", "-q", "-ttt", *options, "-o", str(output)]
+
+
+def seconds_to_the_end(output: Path) -> float:
+    """Return how long the program ran after the first failed call."""
+
+    def lines() -> list[tuple[float, str]]:
+        found = map(_LINE.match, output.read_text().splitlines())
+        return [(float(line["time"]), line["what"]) for line in found if line is not None]
+
+    # strace may end a little later than the program.
+    wait_for(lambda: any("exited with 1" in what for _, what in lines()), "the end in the output of strace")
+    failed = min(time for time, what in lines() if "EIO" in what)
+    return max(time for time, what in lines() if "exited with" in what) - failed
+
+
+@pytest.mark.strace
+@pytest.mark.timeout(600)
+def test_a_failed_sync(tmp_path: Path) -> None:
+    acknowledged: dict[bytes, int] = {}
+    took: list[float] = []
+    with contextlib.ExitStack() as stack:
+        cluster = ProcessCluster(tmp_path, 1, stack, indexFileCapacity=64)
+        for call, size in [*((call, 100) for call in CALLS), (12, LARGE)]:
+            output = tmp_path / f"strace-{call}-{size}"
+            cluster.begin("1", prefix=strace(call, output))
+            peer = cluster.running.pop("1")
+            writer = Writer(list(cluster.urls.values()), size=size)
+            writer.start()
+            assert peer.end(None) == 1
+            writer.stop()
+            acknowledged |= writer.acknowledged
+            assert any("Input/output error" in line for line in peer.said), peer.said
+            took.append(seconds_to_the_end(output))
+            with socket.socket() as probe:
+                assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0
+        # No round repairs the data. Each starts with what the previous one has left.
+        cluster.start()
+        client = cluster.client()
+        for request_id, index in list(acknowledged.items())[::10]:
+            assert client.request_update(request_id, b"again") == index
+        cluster.stop()
+        check_entries(cluster.entries("1"), acknowledged)
+    assert len(acknowledged) > max(CALLS)
+    print(
+        f"{len(took)} failed syncs, {len(acknowledged)} acknowledged updates; from the failed call to the end of the "
+        f"process: {max(took):.3f} s at most"
+    )

@@ -1,0 +1,274 @@
+"""Metrics and health checks of real peers, as Prometheus and Kubernetes get them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import socket
+import subprocess
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+
+import zmqraft
+from support.command import PATIENCE_S, free_ports, running_peer, write_config
+from support.local_cluster import PATIENT, admitted, cluster_settings, running_cluster, wait_for
+from zmqraft import Replicated, command
+from zmqraft.monitor import PeerCollector
+from zmqraft.monitor import source as source_module
+from zmqraft.monitor.cluster import Changes, merged
+from zmqraft.monitor.server import serving
+from zmqraft.monitor.source import AnyPeer
+from zmqraft.protocol.connections import connected_hosts
+from zmqraft.server import build_peer
+from zmqraft.server.config.settings import WebMonitorSettings
+
+ROOT = Path(__file__).parents[3]
+
+
+def get(url: str) -> tuple[int, str]:
+    """Return the status and the text of a page."""
+    try:
+        with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
+@contextlib.contextmanager
+def served(find: Callable[[], AnyPeer | None]) -> Iterator[str]:
+    """Serve the monitor of a peer, and return its url."""
+    settings = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
+    with serving(settings, find):
+        yield settings.url
+
+
+def values(text: str) -> dict[str, float]:
+    """Return the values of metrics without labels other than the peer."""
+    return {
+        sample.name: sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.labels.keys() <= {"peer"}
+    }
+
+
+def test_prometheus_reads_the_metrics_of_a_leader_and_of_a_follower(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 3, **PATIENT) as peers:
+        index = peers[0].update(b"data").result(PATIENCE_S) or peers[0].commit_index
+        for peer in peers:
+            peer.wait_applied(index).result(PATIENCE_S)
+            with served(lambda peer=peer: peer) as url:  # type: ignore[misc]
+                status, text = get(f"{url}/metrics")
+            assert status == 200
+            found = values(text)
+            leads = peer.leader_id == peer.id
+            assert (found["zmqraft_up"], found["zmqraft_has_leader"], found["zmqraft_is_leader"]) == (1, 1, leads)
+            assert found["zmqraft_applied_index"] >= index
+            assert found["zmqraft_sync_seconds_count"] > 0
+            assert text.count('zmqraft_follower_match_index{follower="') == (2 if leads else 0)
+
+
+def test_the_peer_that_knows_best_explains_each_change_of_the_leader() -> None:
+    unknown = "the reason is not known to c"
+    changes: dict[str, Changes] = {
+        "a": [("a", 1, 10.0, "started"), (None, 1, 20.0, "no majority"), ("b", 2, 21.5, "a is silent")],
+        "b": [("a", 1, 10.1, "started"), (None, 1, 20.5, "a is silent"), ("b", 2, 21.0, "a is silent")],
+        "c": [("b", 2, 10.2, unknown)],
+    }
+    assert merged(changes) == [
+        (21.0, "b leads in term 2", "a is silent"),
+        (20.0, "a has stopped leading", "no majority"),
+        (10.0, "a leads in term 1", "started"),
+    ]
+    del changes["a"], changes["b"]
+    assert merged(changes) == [(10.2, "b leads in term 2", unknown)]
+
+
+def test_every_metric_is_described(tmp_path: Path) -> None:
+    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data=tmp_path, secret="") as peer:
+        names = {family.name for family in PeerCollector(peer).collect()}
+    described = {
+        line.split("`")[1].removesuffix("_total") for line in text.splitlines() if line.startswith("| `zmqraft_")
+    }
+    assert names == described
+
+
+class Purse(Replicated):
+    def __init__(self) -> None:
+        self.money = 1
+
+    @command
+    def pay(self) -> None:
+        if not self.money:
+            raise ValueError("the purse is empty")
+        self.money -= 1
+
+
+def test_commands_are_counted_by_name_and_outcome(tmp_path: Path) -> None:
+    purse, registry = Purse(), CollectorRegistry()
+    peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data=tmp_path, secret="")
+    registry.register(PeerCollector(peer))
+    assert registry.get_sample_value("zmqraft_up", {"peer": "a"}) == 0
+    with peer:
+        peer.apply(purse.pay)
+        for _ in range(2):
+            with pytest.raises(ValueError, match="empty"):
+                peer.apply(purse.pay)
+        for outcome, count in (("result", 1), ("exception", 2)):
+            labels = {"peer": "a", "command": "Purse.pay", "outcome": outcome}
+            assert registry.get_sample_value("zmqraft_commands_total", labels) == count
+
+
+def test_a_peer_without_a_majority_lives_but_is_not_ready(tmp_path: Path) -> None:
+    settings = [admitted(each) for each in cluster_settings(tmp_path, 3)]
+    with build_peer(settings[0]) as peer, served(lambda: peer) as url:
+        assert get(f"{url}/livez") == (200, "ok\n")
+        assert get(f"{url}/readyz") == (
+            503,
+            "no leader is known: perhaps fewer than a majority of the members are up\n",
+        )
+        with build_peer(settings[1]):
+            wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "a peer that is ready")
+
+
+def test_a_peer_that_hangs_or_has_stopped_does_not_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(source_module, "_HANG", 0.1)
+    monkeypatch.setattr(source_module, "_PATIENCE", 0.1)
+    end = threading.Event()
+    with running_cluster(tmp_path, 1) as peers, served(lambda: peers[0]) as url:
+        peers[0].call_soon(lambda: end.wait(PATIENCE_S) and None)
+        wait_for(lambda: get(f"{url}/livez")[0] == 503, "a peer that hangs")
+        assert "perhaps its disk hangs" in get(f"{url}/livez")[1]
+        assert values(get(f"{url}/metrics")[1]) == {"zmqraft_up": 0}
+        end.set()
+        wait_for(lambda: get(f"{url}/livez")[0] == 200, "a peer that lives")
+        peers[0].close()
+        assert get(f"{url}/livez") == (503, "the peer has stopped\n")
+
+
+def test_the_command_serves_the_monitor(tmp_path: Path) -> None:
+    peer, www = free_ports(2)
+    url = f"http://127.0.0.1:{www}"
+    with running_peer(write_config(tmp_path, [["a", f"tcp://127.0.0.1:{peer}"]]), "--www", url, "a"):
+        wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "a peer that is ready")
+        assert values(get(f"{url}/metrics")[1])["zmqraft_is_leader"] == 1
+
+
+def test_any_worker_tells_the_metrics_of_the_one_that_is_the_peer(tmp_path: Path) -> None:
+    purses, peers = [Purse(), Purse()], {"a": f"127.0.0.1:{free_ports(1)[0]}"}
+    with (
+        zmqraft.Peer("a", peers, purses[0], data=tmp_path, secret="") as first,
+        zmqraft.Peer("a", peers, purses[1], data=tmp_path, secret="") as second,
+        served(lambda: second) as url,
+    ):
+        first.apply(purses[0].pay)
+        found = values(get(f"{url}/metrics")[1])
+        assert (found["zmqraft_is_leader"], found["zmqraft_up"]) == (1, 1)
+        assert get(f"{url}/livez") == get(f"{url}/readyz") == (200, "ok\n")
+
+
+def test_the_monitor_of_zmq_raft_finds_the_other_members(tmp_path: Path) -> None:
+    """Its page asks for the members, for the url of each monitor, and there for events."""
+    settings = cluster_settings(tmp_path, 2)
+    www = WebMonitorSettings(enable=True, host="127.0.0.1", port=free_ports(1)[0])
+    with (
+        build_peer(settings[0]) as first,
+        build_peer(replace(settings[1], webmonitor=www)),
+        served(lambda: first) as url,
+    ):
+        assert json.loads(get(f"{url}/status")[1]) == {"peers": [list(peer) for peer in settings[0].peer_urls]}
+        assert json.loads(get(f"{url}/peer?id=2")[1]) == {"id": "2", "url": www.url}
+        assert [get(f"{url}/peer{query}")[0] for query in ("?id=1", "?id=x", "")] == [503, 404, 400]
+        with urllib.request.urlopen(f"{url}/monitor", timeout=PATIENCE_S) as response:
+            assert response.headers["Access-Control-Allow-Origin"] == "*"
+            lines = [response.readline().decode() for _ in range(3)]
+        assert lines[:2] == ["retry: 2000\n", "id: 1\n"]
+        assert json.loads(lines[2].removeprefix("data: "))["state"] in ("Follower", "Candidate", "Leader")
+
+
+def first_event(url: str, containing: bytes) -> Any:
+    with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+        lines = (response.readline() for _ in range(100))
+        return json.loads(next(line for line in lines if containing in line).removeprefix(b"data:"))
+
+
+def test_viewers_are_limited_and_share_their_sockets(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url, contextlib.ExitStack() as viewers:
+
+        def view() -> Any:
+            try:
+                return viewers.enter_context(urllib.request.urlopen(f"{url}/cluster", timeout=PATIENCE_S))
+            except urllib.error.HTTPError as error:
+                return viewers.enter_context(error)
+
+        responses = [view() for _ in range(40)]
+        assert [response.status for response in responses] == [200] * 32 + [503] * 8
+        assert all(any(b"Leader" in line for line in response) for response in responses[:32])
+        wait_for(lambda: connected_hosts(peer.engine.dropped).total() == 1, "one shared connection")
+        assert get(f"{url}/livez")[0] == 200
+        viewers.close()
+        wait_for(lambda: not connected_hosts(peer.engine.dropped), "no connection without viewers")
+        assert first_event(f"{url}/cluster", b"Leader")
+
+
+def test_idle_connections_are_evicted() -> None:
+    with served(lambda: None) as url, contextlib.ExitStack() as stack:
+        address = ("127.0.0.1", int(url.rpartition(":")[2]))
+        idle = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(130)]
+        assert get(f"{url}/livez")[0] == 200
+        assert idle[0].recv(1) == b""
+
+
+def test_events_contain_no_client_addresses(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
+        peer.update(b"data").result(PATIENCE_S)
+        for path in ("monitor", "cluster"):
+            event = json.dumps(first_event(f"{url}/{path}", b"Leader"))
+            assert not re.search(r"127\.0\.0\.1|exposed|clusterId", event)
+
+
+def promtool(*arguments: str | Path, text: str = "") -> None:
+    """Check something with the tool of Prometheus."""
+    if (tool := shutil.which("promtool")) is None:
+        pytest.skip("promtool is not installed (Debian: prometheus)")
+    result = subprocess.run(
+        [tool, *arguments], input=text, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_prometheus_likes_the_metrics(tmp_path: Path) -> None:
+    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data=tmp_path, secret="") as peer:
+        registry = CollectorRegistry()
+        registry.register(PeerCollector(peer))
+        promtool("check", "metrics", text=generate_latest(registry).decode())
+
+
+def test_each_alert_fires_in_its_condition() -> None:
+    promtool("test", "rules", Path(__file__).with_name("alerts.yaml"))
+
+
+@pytest.mark.parametrize("name", ["alerts.yaml", "dashboard.json"])
+def test_queries_use_metrics_that_exist(name: str) -> None:
+    """`test_every_metric_is_described` checks that the documentation lists exactly those that exist."""
+    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    described = set()
+    for metric, meaning in re.findall(r"^\| `(zmqraft_\w+)` \| (.*)", text, re.MULTILINE):
+        suffixes = ("_bucket", "_count", "_sum") if meaning.startswith("Histogram") else ("",)
+        described |= {metric + suffix for suffix in suffixes}
+    used = set(re.findall(r"zmqraft_\w+", (ROOT / "examples" / name).read_text(encoding="utf-8")))
+    assert used
+    assert used <= described

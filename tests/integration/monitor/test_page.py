@@ -1,0 +1,97 @@
+"""The live page in a real browser, while peers of a real cluster die, come back, join and leave.
+
+ZMQRAFT_SCREENSHOTS names a directory for screenshots of each state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from support.browser import CHROMIUM, Page, open_page
+from support.command import PATIENCE_S, free_ports, running_peer, write_config
+from support.local_cluster import admitted, wait_for
+from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.server.config.loading import load_settings
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+
+_TIMEOUTS = {"electionTimeoutMin": 1000, "electionTimeoutMax": 1500}
+
+
+def take_screenshots(page: Page, name: str) -> None:
+    """Take screenshots at three widths, in light and dark mode, if somebody wants to see them."""
+    if (directory := os.environ.get("ZMQRAFT_SCREENSHOTS")) is not None:
+        for width, dark in ((360, False), (800, True), (1400, False)):
+            page.resize(width, dark=dark)
+            page.screenshot(Path(directory, f"{name}-{width}.png"))
+
+
+def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
+    urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abcd", free_ports(4), strict=True)}
+    www = {peer_id: f"http://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
+    config = write_config(
+        tmp_path, [{"id": each, "url": urls[each], "www": www[each]} for each in "abc"], secret="page", **_TIMEOUTS
+    )
+    with contextlib.ExitStack() as stack:
+
+        def start(peer_id: str, *options: str) -> subprocess.Popen[bytes]:
+            return stack.enter_context(running_peer(config, *options, "--log-level=error", peer_id))
+
+        peers = {peer_id: start(peer_id) for peer_id in "abc"}
+        client = stack.enter_context(ZmqRaftClient(list(urls.values()), secret="page", deadline_s=PATIENCE_S))
+        client.request_update(None, b"data")
+        with ZmqRaftSubscriber(list(urls.values()), secret="page", consumer="billing"):
+            wait_for(lambda: client.request_log_info().consumers, "the consumer")
+        leader = client.request_config().leader_id
+        assert leader is not None
+        follower = min({"a", "b", "c"} - {leader})
+
+        page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
+        page.wait_for(f"{leader} leads", "3 of 3 peers answer", urls[follower], "connections", "consumer billing")
+        take_screenshots(page, "complete")
+
+        peers[leader].send_signal(signal.SIGKILL)
+        peers[leader].wait()
+        page.wait_for("gone", "2 of 3 peers answer", f"no heartbeat from {leader} for ")
+        assert not page.text().startswith(f"{leader} leads")
+        take_screenshots(page, "leader-killed")
+
+        start(leader)
+        start("d", "-b", urls["d"])
+        client.request_config_update(None, urls.items())
+        page.wait_for("4 of 4 peers answer", urls["d"])
+        take_screenshots(page, "member-added")
+
+        client.request_config_update(None, [(each, urls[each]) for each in "abc"])
+        page.wait_for("3 of 3 peers answer")
+        assert urls["d"] not in page.text()
+        take_screenshots(page, "member-removed")
+
+
+def test_the_page_of_a_removed_peer_does_not_alarm_anybody(tmp_path: Path) -> None:
+    """If there are keys, the members do not answer it any more."""
+    *ports, bind, www = free_ports(4)
+    peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("ab", ports, strict=True)]
+    url, config = f"http://127.0.0.1:{www}", write_config(tmp_path, peers)
+    with (
+        running_peer(config, "-w", url, "-b", f"tcp://127.0.0.1:{bind}", "c"),
+        open_page(url, tmp_path / "browser") as page,
+    ):
+        page.wait_for("c is not a member", "If it was removed, stop it.")
+
+
+def test_the_page_says_that_there_is_no_leader(tmp_path: Path) -> None:
+    ports, (www,) = free_ports(3), free_ports(1)
+    peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("abc", ports, strict=True)]
+    url = f"http://127.0.0.1:{www}"
+    config = write_config(tmp_path, peers)
+    admitted(load_settings(config, id="a"))
+    with running_peer(config, "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
+        page.wait_for("There is no leader", "1 of 3 peers answer")
+        take_screenshots(page, "no-leader")

@@ -1,0 +1,448 @@
+"""Peers with keys: who gets in, what each role may do, and how keys are replaced."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import socket
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import zmq
+from zmq.utils import z85
+
+from support.command import PATIENCE_S
+from support.hostile import RawConnection
+from support.local_cluster import RawClient, cluster_settings, key_of_peer, running_cluster, wait_for
+from support.tcp_proxy import Links
+from zmqraft import constants
+from zmqraft.api import StateMachineBase
+from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.errors import AccessDeniedError, ConfigurationError, PeerFailedError, RequestTimeoutError
+from zmqraft.protocol import FramesProtocol, Protocols
+from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys
+from zmqraft.protocol.url import split_key, with_key
+from zmqraft.server.config.settings import BroadcastSettings, Settings
+from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.transport.auth import REFUSALS_MAX, Access, Doorkeeper, role_for
+
+#: How long a client waits for an answer that never comes, in seconds.
+VAIN_S = 1.5
+#: All that the protocol has.
+MESSAGE_TYPES = sorted(
+    {each.message_type for each in vars(Protocols).values() if isinstance(each, FramesProtocol) and each.message_type}
+)
+
+
+def make_keys(directory: Path) -> Path:
+    """Create a key for each role of clients. Each file has the name of its role."""
+    for role in ("reader", "writer", "admin"):
+        create_key(directory / role, role)
+    return directory
+
+
+def forget(directory: Path, name: str) -> None:
+    """Remove a key from the authorized ones."""
+    path = directory / AUTHORIZED_NAME
+    lines = path.read_text().splitlines(keepends=True)
+    path.write_text("".join(line for line in lines if not line.endswith(f" {name}\n")))
+
+
+def protected(directory: Path, size: int, keys: Path) -> list[Settings]:
+    """Return settings for peers with keys and without a secret."""
+    return cluster_settings(directory, size, keys=keys, secret=b"")
+
+
+def wait_until_closed(connection: socket.socket) -> None:
+    """Wait until the peer closes a connection."""
+    with contextlib.suppress(ConnectionError):
+        while connection.recv(1000):
+            pass
+
+
+@contextlib.contextmanager
+def running(settings: Sequence[Settings]) -> Iterator[list[ZmqRaft]]:
+    with contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(build_peer(each)) for each in settings]
+        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
+        yield peers
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return make_keys(tmp_path_factory.mktemp("keys"))
+
+
+@pytest.fixture(scope="module")
+def peer(keys: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZmqRaft]:
+    """A cluster of one peer."""
+    with running(protected(tmp_path_factory.mktemp("peer"), 1, keys)) as (peer,):
+        yield peer
+
+
+# --- roles ----------------------------------------------------------------------------------------------------------
+
+
+def test_each_message_needs_a_role() -> None:
+    """What a new message needs is a decision. Without one, it needs the role of a writer."""
+    roles = {role: set[bytes]() for role in KeyRole}
+    for message_type in MESSAGE_TYPES:
+        roles[role_for(message_type, 4)].add(message_type)
+    assert roles == {
+        KeyRole.READER: {
+            b"<",
+            b"^",
+            b"%",
+            b"*",
+            b"W",
+            b"zmqraft",
+            b"zmqraft.read",
+            b"zmqraft.requests",
+            b"zmqraft.status",
+        },
+        KeyRole.WRITER: {b"=", b"zmqraft.consumer", b"zmqraft.updates"},
+        KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap"},
+        KeyRole.PEER: {
+            b"?",
+            b"+",
+            b"$",
+            b"zmqraft.append",
+            b"zmqraft.commit",
+            b"zmqraft.disk",
+            b"zmqraft.fragment",
+            b"zmqraft.ping",
+            b"zmqraft.snapshot",
+            b"zmqraft.transfer",
+        },
+    }
+    # Only a peer says who it is.
+    assert role_for(constants.CAPABILITIES, 5) is role_for(constants.UPDATES, 7) is KeyRole.PEER
+    assert role_for(constants.UPDATES, 6) is KeyRole.WRITER
+    assert role_for(b"a state machine's own", 4) is KeyRole.WRITER
+
+
+def test_a_reader_reads_and_a_writer_writes(peer: ZmqRaft, keys: Path) -> None:
+    with ZmqRaftClient(peer.url, keys=keys / "writer", deadline_s=PATIENCE_S) as writer:
+        index = writer.request_update(None, b"data")
+        with pytest.raises(
+            AccessDeniedError, match="the key writer has the role writer, and this needs the role admin"
+        ):
+            writer.request_config_update(None, [("1", peer.url)])
+    with ZmqRaftSubscriber(peer.url, keys=keys / "reader", deadline_s=PATIENCE_S, last_index=index - 1) as reader:
+        assert reader.get(PATIENCE_S).data == b"data"
+        assert reader.read_index() >= index
+        with pytest.raises(
+            AccessDeniedError, match="the key reader has the role reader, and this needs the role writer"
+        ):
+            reader.request_update(None, b"data")
+        with pytest.raises(AccessDeniedError):
+            reader.request_message(b"a state machine's own")
+
+
+def test_only_peers_take_part_in_raft(peer: ZmqRaft, keys: Path) -> None:
+    """The strongest client sends votes, entries and snapshots of a later term. Nothing happens."""
+    term, log_end = peer.engine.raft.current_term, peer.engine.raft.log.last_index
+    later = term + 5
+    forged = [
+        Protocols.REQUEST_VOTE.encode_request(b"?", peer.secret, "2", later, 1000, later),
+        Protocols.APPEND_ENTRIES.encode_request(b"+", peer.secret, "2", later, log_end, term, log_end, []),
+        Protocols.INSTALL_SNAPSHOT.encode_request(b"$", peer.secret, "2", later, 1000, later, 0, 1, b"x"),
+        Protocols.TRANSFER_NOTICE.encode_request(constants.TRANSFER_NOTICE, peer.secret, "2", later, "2", ""),
+        Protocols.PING.encode_request(constants.PING, peer.secret, "2", later, 0),
+        Protocols.FRAGMENT.encode_request(constants.FRAGMENT, peer.secret, "2", later, b"id", 0, 10, b"x"),
+        [constants.CAPABILITIES, peer.secret, b"2", b"run"],
+    ]
+    with RawClient(peer.url, keys=Keys(keys / "admin")) as client:
+        for frames in forged:
+            client.send(b"\1", *frames)
+            message_id, marker, reason = client.receive()
+            assert (message_id, marker) == (b"\1", constants.DENIED)
+            assert b"needs the role peer" in reason
+    assert (peer.state, peer.engine.raft.current_term) == ("leader", term)
+
+
+@pytest.mark.parametrize("role", [KeyRole.READER, KeyRole.WRITER, KeyRole.ADMIN])
+def test_each_role_is_denied_what_it_may_not_send(peer: ZmqRaft, keys: Path, role: KeyRole) -> None:
+    with RawClient(peer.url, keys=Keys(keys / role.name.lower())) as client:
+        for number, message_type in enumerate(MESSAGE_TYPES):
+            client.send(bytes([number]), message_type, peer.secret)
+        # Refusals may overtake other replies, but not by a whole round trip.
+        replies = [
+            reply
+            for _ in range(2)
+            for reply in client.replies([b"\xfe", b"^", peer.secret], [b"\xff", b"^", peer.secret])
+        ]
+    denied = {MESSAGE_TYPES[number] for (number,), kind, *_ in replies if kind == constants.DENIED}
+    assert denied == {each for each in MESSAGE_TYPES if role < role_for(each, 4)}
+
+
+def test_strangers_send_each_message_in_vain(peer: ZmqRaft, tmp_path: Path) -> None:
+    """They have another key, or they skip the handshake with keys."""
+
+    def frame(data: bytes, flags: int = 0) -> bytes:
+        return bytes([flags, len(data)]) + data
+
+    def messages(secret: bytes) -> bytes:
+        return b"".join(frame(b"\1", 1) + frame(each, 1) + frame(secret) for each in MESSAGE_TYPES)
+
+    def port_of(peer: ZmqRaft) -> int:
+        return int(peer.settings.bind_url.rpartition(":")[2])
+
+    def seen(peer: ZmqRaft) -> tuple[object, ...]:
+        """Return what the messages change if they reach the peer. Most of them are malformed."""
+        raft, dropped = peer.engine.raft, peer.engine.dropped
+        return raft.current_term, raft.log.last_index, dropped["malformed message"], dropped["not allowed"]
+
+    before, refused = seen(peer), peer.engine.dropped["refused connection"]
+    for mechanism in (b"NULL", b"CURVE"):
+        with socket.create_connection(("127.0.0.1", port_of(peer)), PATIENCE_S) as connection:
+            connection.sendall(b"\xff" + bytes(8) + b"\x7f\3\0" + mechanism.ljust(52, b"\0"))
+            connection.sendall(frame(b"\5READY\x0bSocket-Type\0\0\0\6DEALER", 4) + messages(peer.secret))
+            wait_until_closed(connection)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+        client.linger = 0
+        client.curve_publickey, client.curve_secretkey = zmq.curve_keypair()
+        client.curve_serverkey = z85.encode(bytes.fromhex(peer.settings.keys.public))  # type: ignore[union-attr]
+        client.connect(f"tcp://127.0.0.1:{port_of(peer)}")
+        for message_type in MESSAGE_TYPES:
+            client.send_multipart([b"\1", message_type, peer.secret])
+        wait_for(lambda: peer.engine.dropped["refused connection"] > refused, "the refusal")
+    assert seen(peer) == before
+    # Without keys, the same messages arrive.
+    with running_cluster(tmp_path, 1) as (open_peer,):
+        before = seen(open_peer)
+        with RawConnection(port_of(open_peer), b"DEALER") as connection:
+            connection.socket.sendall(messages(open_peer.secret))
+            wait_for(lambda: seen(open_peer) != before, "the messages")
+
+
+def test_an_admin_adds_a_peer(tmp_path: Path) -> None:
+    """The change carries the key of the new peer, so nobody else needs to learn of it."""
+    keys = make_keys(tmp_path / "keys")
+    first, second = protected(tmp_path, 2, keys)
+    url = second.url
+    with running([replace(first, peers=first.peers[:1])]) as (peer,):
+        joining = replace(second, peers=first.peers[:1], router_bind=second.bind_url, broadcast=BroadcastSettings())
+        with build_peer(joining) as other, ZmqRaftClient(peer.url, keys=keys / "admin", deadline_s=PATIENCE_S) as admin:
+            admin.request_config_update(None, [("1", peer.url), ("2", url)])
+            index = admin.request_update(None, b"for both")
+            wait_for(lambda: other.engine.last_applied >= index, "the entry")
+            assert {peer.state, other.state} == {"leader", "follower"}
+
+
+def test_a_peer_can_close_while_its_keys_are_refreshed(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread that checks keys may end by itself, just before it is told to. Closing the peer then took forever."""
+    with zmq.Context() as context:
+        doorkeeper = Doorkeeper(context, Access(key_of_peer(keys / "1")), "1").__enter__()
+        connect = zmq.Socket.connect
+
+        def connect_slowly(waker: zmq.Socket[bytes], address: str) -> None:
+            connect(waker, address)
+            doorkeeper._thread.join()
+
+        monkeypatch.setattr(zmq.Socket, "connect", connect_slowly)
+        closing = threading.Thread(target=doorkeeper.__exit__, args=(None, None, None), daemon=True)
+        closing.start()
+        closing.join(PATIENCE_S / 4)
+        assert not closing.is_alive()
+
+
+# --- connections ----------------------------------------------------------------------------------------------------
+
+
+def test_a_client_is_told_why_it_does_not_get_in(
+    peer: ZmqRaft, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    stranger = make_keys(tmp_path / "others") / "writer"
+    other_key = Keys(stranger).public
+    reasons = {
+        (with_key(peer.url, other_key), stranger): f"uses keys, but keeps closing handshakes for the key {other_key}",
+        (peer.url, stranger): f"does not accept the key of this program: add its public key, {other_key}",
+        (peer.url, None): "accepts only encrypted connections: set keys to the path of a key file",
+    }
+    for (url, path), reason in reasons.items():
+        with ZmqRaftPeerClient(url, keys=path) as client:
+            client.submit_config()
+            wait_for(lambda client=client: client._session.problem, "the reason")
+            with pytest.raises(RequestTimeoutError, match=reason):
+                client.request_config(deadline_s=0.1)
+    assert f"which has the unknown key {other_key}" in caplog.text
+
+
+def test_a_client_with_keys_never_connects_without_one(peer: ZmqRaft, keys: Path) -> None:
+    with pytest.raises(ConfigurationError, match="needs the public key of its peer"):
+        ZmqRaftClient(split_key(peer.url)[0], keys=keys / "writer")
+
+
+def test_a_key_file_that_cannot_be_found_is_an_error_of_the_configuration() -> None:
+    """The system also answers like this if the program may not search the directory."""
+    with pytest.raises(ConfigurationError, match="File name too long"):
+        Keys("k" * 300)
+
+
+def test_nobody_gets_in_without_a_doorkeeper(keys: Path) -> None:
+    """By default, libzmq would let everybody in."""
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        key = Keys(keys / "admin")
+        key.protect_listener(router)
+        port = router.bind_to_random_port("tcp://127.0.0.1")
+        with (
+            ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, deadline_s=VAIN_S) as client,
+            pytest.raises(RequestTimeoutError),
+        ):
+            client.request_config()
+        assert not router.poll(0)
+
+
+def test_many_refusals_keep_nobody_else_waiting(keys: Path) -> None:
+    """After a few unknown keys in a second, further ones have to wait for their answer."""
+    public = bytes.fromhex(Keys(keys / "reader").public)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as libzmq:
+        with Doorkeeper(context, Access(key_of_peer(keys / "1")), "1") as doorkeeper:
+            libzmq.linger = 0
+            libzmq.connect("inproc://zeromq.zap.01")
+            for number in range(3 * REFUSALS_MAX + 1):
+                key = public if number == 3 * REFUSALS_MAX else bytes([number]) * 32
+                request = [b"1.0", b"%d" % number, b"zmqraft", b"10.0.0.1", b"", b"CURVE", key]
+                libzmq.send_multipart([b"", *request])
+            answers = [libzmq.recv_multipart()[2:4] for _ in range(3 * REFUSALS_MAX + 1)]
+        numbers = [int(number) for number, _ in answers]
+        assert [int(number) for number, status in answers if status == b"200"] == [3 * REFUSALS_MAX]
+        # The one with a known key has not waited for those before it.
+        assert numbers.index(3 * REFUSALS_MAX) < len(numbers) - 1
+        assert sorted(numbers) == list(range(3 * REFUSALS_MAX + 1))
+        assert doorkeeper.refused == 3 * REFUSALS_MAX
+
+
+def test_a_peer_stops_if_nobody_checks_keys_any_more(
+    keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmqraft.server.transport.auth.Doorkeeper._answer", lambda self, request: None)
+    monkeypatch.setattr(threading, "excepthook", lambda problem: None)
+    (settings,) = protected(tmp_path, 1, keys)
+    with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
+        client.submit_config()
+        assert peer.wait_closed(PATIENCE_S)
+        assert isinstance(peer.error, PeerFailedError)
+
+
+@pytest.mark.parametrize("step", ["exists", "read_text"])
+def test_keys_stay_as_they_were_while_the_file_cannot_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """Then the file is read after all, so that a key that was taken away does not keep its role."""
+    keys = make_keys(tmp_path)
+    access, reader = Access(key_of_peer(keys / "1")), Keys(keys / "reader").public
+    forget(keys, "reader")
+
+    def fail(*arguments: object, **options: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    access.refresh()
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, step, fail)
+        for _ in range(2):
+            with pytest.raises(ConfigurationError, match="Too many open files"):
+                access.refresh()
+    assert reader in access.roles
+    access.refresh()
+    assert reader not in access.roles
+
+
+def test_a_file_that_hangs_does_not_hold_up_the_peer(tmp_path: Path) -> None:
+    keys = make_keys(tmp_path)
+    access = Access(key_of_peer(keys / "1"))
+    path = keys / AUTHORIZED_NAME
+    path.unlink()
+    os.mkfifo(path, 0o600)
+    access.refresh()
+    with ThreadPoolExecutor(2) as executor:
+        reading = executor.submit(access.refresh)
+        with path.open("w"):  # returns when the other thread is reading
+            executor.submit(access.follow_members).result(PATIENCE_S)
+            assert not reading.done()
+        reading.result(PATIENCE_S)
+
+
+class Listener(StateMachineBase):
+    """Counts its messages."""
+
+    count = 0
+
+    def apply_entries(self, entries: object, term: int) -> None:
+        pass
+
+    def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
+        self.count += 1
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_with_keys_recorded_messages_cannot_be_sent_again(tmp_path: Path, keys: Path, has_keys: bool) -> None:
+    machine, recorded = Listener(), bytearray()
+    (settings,) = protected(tmp_path, 1, keys) if has_keys else cluster_settings(tmp_path, 1)
+    port = settings.bind_url.rpartition(":")[2]
+    with build_peer(settings, state_machine=lambda _: machine) as peer, Links() as links:
+        link = links.open(int(port))
+        link.recorder = recorded.extend
+        with RawClient(
+            peer.url.replace(port, str(link.port)), keys=Keys(keys / "writer") if has_keys else None
+        ) as client:
+            client.send(b"\1", b"question", peer.secret)
+            wait_for(lambda: machine.count, "the message")
+            with (
+                socket.create_connection(("127.0.0.1", int(port)), PATIENCE_S) as thief,
+                thief.makefile("rb") as answers,
+            ):
+                # The greeting, the first command of the handshake, which begins with its size, and the rest.
+                end = 66 + recorded[65]
+                thief.sendall(recorded[:64])
+                answers.read(64)
+                thief.sendall(recorded[64:end])
+                answers.read(answers.read(2)[1])
+                thief.sendall(recorded[end:])
+                if has_keys:
+                    wait_until_closed(thief)
+                else:
+                    wait_for(lambda: machine.count == 2, "the repeated message")
+        assert machine.count == (1 if has_keys else 2)
+
+
+def test_a_key_can_be_added_and_taken_away(tmp_path: Path) -> None:
+    """The peer need not restart, and the connections of the client end."""
+    keys = make_keys(tmp_path / "keys")
+    with running(protected(tmp_path, 1, keys)) as (peer,):
+        create_key(keys / "late", "writer")
+        with (
+            ZmqRaftClient(peer.url, keys=keys / "late", deadline_s=PATIENCE_S) as client,
+            ZmqRaftSubscriber(peer.url, keys=keys / "late", deadline_s=PATIENCE_S) as subscriber,
+        ):
+            index = client.request_update(None, b"first")
+            while subscriber.get(PATIENCE_S).index < index:
+                pass
+            forget(keys, "late")
+            with pytest.raises(AccessDeniedError, match="removed"):
+                list(client.request_updates(itertools.repeat(b"more"), in_flight=1))
+            with ZmqRaftClient(peer.url, keys=keys / "writer", deadline_s=PATIENCE_S) as other:
+                # The publisher reads the file a little later or earlier.
+                with contextlib.suppress(RequestTimeoutError):
+                    while subscriber.get(VAIN_S):
+                        other.request_update(None, b"more")
+                last = other.request_update(None, b"not for the subscriber")
+            assert subscriber.last_index < last
+
+
+def test_a_peer_that_awaits_its_promotion_may_write_but_not_vote(keys: Path) -> None:
+    own = key_of_peer(keys / "1")
+    own.learners = frozenset({"new"})
+    access = Access(own)
+    assert access.allows("new", constants.REQUEST_UPDATE, 5)
+    assert not access.allows("new", constants.CONFIG_UPDATE, 5)
+    assert not access.allows("new", constants.REQUEST_VOTE, 8)

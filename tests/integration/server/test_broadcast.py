@@ -1,0 +1,158 @@
+"""What peers publish. The tests of subscribers are in `tests/integration/client`."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import zmq
+
+from support.command import PATIENCE_S, free_ports
+from support.hostile import RawConnection
+from support.local_cluster import SECRET, cluster_settings, wait_for
+from zmqraft.api import StateMachineBase
+from zmqraft.client import ZmqRaftSubscriber
+from zmqraft.protocol import EntryBatch, new_request_id
+from zmqraft.server import BroadcastSettings, build_peer
+from zmqraft.server.transport.broadcast import BroadcastStateMachine
+
+
+@pytest.fixture
+def secret() -> bytes:
+    return b"secret"
+
+
+@pytest.fixture
+def leading(secret: bytes) -> Iterator[BroadcastStateMachine]:
+    (port,) = free_ports(1)
+    machine = BroadcastStateMachine(f"tcp://127.0.0.1:{port}", heartbeat_interval_ms=500)
+    machine.start(cast(Any, SimpleNamespace(secret=secret)))
+    machine.role_changed("leader", 1)
+    yield machine
+    machine.close()
+
+
+class Subscribers:
+    """SUB sockets that are connected to a machine, by their topics."""
+
+    def __init__(self, machine: BroadcastStateMachine, *topics: bytes) -> None:
+        self._machine = machine
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.sockets = {topic: self.context.socket(zmq.SUB) for topic in topics}
+        for topic, socket in self.sockets.items():
+            socket.subscribe(topic)
+            socket.connect(machine.url)
+
+    def __enter__(self) -> Subscribers:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.context.destroy(linger=0)
+
+    def hear(self, topic: bytes) -> list[bytes]:
+        """Publish heartbeats until the subscriber with this topic gets one."""
+        deadline = time.monotonic() + PATIENCE_S
+        while not self.sockets[topic].poll(10):
+            assert time.monotonic() < deadline
+            self._machine.role_changed("leader", 1)
+        return self.sockets[topic].recv_multipart()
+
+
+def test_only_subscribers_who_know_the_secret_get_anything(leading: BroadcastStateMachine) -> None:
+    """Every message begins with the secret, so an empty subscription would reveal it."""
+    with Subscribers(leading, b"", b"s", b"secre", b"secret!", b"another", b"secret") as subscribers:
+        for _ in range(10):
+            assert subscribers.hear(b"secret") == [b"secret", b"\1", b"\0"]
+        # On a busy machine, more heartbeats than it has read are on their way to the one that knows the secret.
+        others = [socket for topic, socket in subscribers.sockets.items() if topic != b"secret"]
+        assert [socket for socket in others if socket.poll(100)] == []
+    assert leading.dropped["refused subscription"] >= len(others)
+
+
+@pytest.mark.parametrize("secret", [b""])
+def test_an_empty_secret_needs_no_knowledge(leading: BroadcastStateMachine) -> None:
+    with Subscribers(leading, b"") as subscribers:
+        assert subscribers.hear(b"") == [b"", b"\1", b"\0"]
+
+
+def test_a_subscriber_that_confuses_libzmq_gets_nothing(leading: BroadcastStateMachine) -> None:
+    """After an invalid subscription, libzmq would apply the next one to another connection, perhaps the attacker's."""
+    port = int(leading.url.rpartition(":")[2])
+    socket = leading._socket
+    assert socket is not None
+
+    def arrived() -> None:
+        """Let libzmq process what was sent, without reading it."""
+        time.sleep(0.1)
+        socket.getsockopt(zmq.EVENTS)
+
+    with RawConnection(port, b"SUB") as hostile:
+        hostile.send_frame(b"\2 is no subscription")
+        arrived()
+        with Subscribers(leading, b"secret") as subscribers:
+            arrived()
+            hostile.send_frame(b"\1")
+            arrived()
+            assert subscribers.hear(b"secret") == [b"secret", b"\1", b"\0"]
+        with pytest.raises(ConnectionError):
+            hostile.read(1)
+
+
+def test_a_heartbeat_goes_early_with_what_is_done_anyway(leading: BroadcastStateMachine) -> None:
+    """Within the last fifth of the interval, any turn sends the heartbeat, so the peer need not wake up for it."""
+    deadline = leading.tick(0.0)
+    assert deadline is not None
+    assert time.monotonic() < deadline <= time.monotonic() + 0.5
+    assert leading.tick(deadline - 0.11) == deadline
+    following = leading.tick(deadline - 0.09)
+    assert following is not None
+    assert following > deadline
+
+
+class Slow(StateMachineBase):
+    """Applies entries in a thread of its own."""
+
+    def __init__(self, indexes: list[int]) -> None:
+        self.indexes = indexes
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        time.sleep(0.01)
+        self.indexes.append(entries.last_index)
+
+
+def test_a_peer_with_another_state_machine_publishes_what_that_has_applied(tmp_path: Path) -> None:
+    (settings,) = cluster_settings(tmp_path, 1)
+    broadcast = BroadcastSettings(url=f"tcp://127.0.0.1:{free_ports(1)[0]}", broadcast_heartbeat_interval=50)
+    settings = dataclasses.replace(settings, broadcast=broadcast)
+    applied: list[int] = []
+    published: list[tuple[int, bool]] = []
+    heartbeats: list[int] = []
+
+    def pulse(index: int, term: int, entries: EntryBatch) -> None:
+        heartbeats.append(index)
+        published.extend((entry.index, entry.index <= max(applied)) for entry in entries)
+
+    def follow() -> int:
+        """Start the peer, make an update, and read the log to its end. Return the index of the update."""
+        heartbeats.clear()
+        with (
+            build_peer(settings, state_machine=lambda _: Slow(applied)) as peer,
+            ZmqRaftSubscriber(peer.url, secret=SECRET, last_index=0, deadline_s=PATIENCE_S) as subscriber,
+        ):
+            subscriber.on("pulse", pulse)
+            wait_for(lambda: heartbeats, "the publisher")
+            last: int = subscriber.request_update(new_request_id(), b"data")
+            assert [subscriber.get(PATIENCE_S).index for _ in range(last)] == list(range(1, last + 1))
+            wait_for(lambda: (last, True) in published, "the entry")
+        return last
+
+    first = follow()
+    assert follow() > first
+    # What is in the log at a start is left to subscribers to fetch.
+    assert published.count((first, True)) == 1
+    assert all(was_applied for _, was_applied in published)

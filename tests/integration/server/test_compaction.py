@@ -1,0 +1,652 @@
+"""Compaction of running peers, on request and by settings, and restarts afterwards."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from support.local_cluster import PATIENT, SECRET, cluster_settings, wait_for
+from support.logs import make_entry
+from support.virtual_cluster import VirtualCluster, settings_of
+from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
+from zmqraft.cli import main
+from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.client.session import subscription
+from zmqraft.constants import REQUEST_ID_NONE
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.errors import (
+    ClosedError,
+    CompactedError,
+    ConfigUpdateRefusedError,
+    ConfigurationError,
+    InvariantError,
+    RequestExpiredError,
+    StorageFailedError,
+)
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
+from zmqraft.server.config.settings import CompactSettings, Settings
+from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.startup import open_raft
+from zmqraft.server.runtime.applier import ViewHandler
+from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.compaction import Compactor, configuration_at, pieces_of
+from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, MemorySnapshot, RaftPersistence, SnapshotFile
+
+
+class Lines(StateMachineBase):
+    """Stores the data of all entries as lines, and the indexes from which it was restored."""
+
+    def __init__(self) -> None:
+        self.lines: list[bytes] = []
+        self.restored: list[int] = []
+        self.threads: set[str] = set()
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        self.lines += [entry.data for entry in entries if entry.is_state]
+
+    def snapshot(self) -> bytes | Iterable[bytes] | None:
+        return self._chunks(list(self.lines))
+
+    def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+        self.threads.add(threading.current_thread().name)
+        yield from (line + b"\n" for line in lines)
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.lines = b"".join(snapshot.chunks(10)).split(b"\n")[:-1]
+        self.restored.append(snapshot.index)
+
+
+@pytest.fixture
+def settings(tmp_path: Path) -> Settings:
+    return cluster_settings(tmp_path, 1, index_file_capacity=8)[0]
+
+
+def with_compaction(settings: Settings, **changes: object) -> Settings:
+    data = dataclasses.replace(settings.data, compact=CompactSettings(**changes))  # type: ignore[arg-type]
+    return dataclasses.replace(settings, data=data)
+
+
+def peer_with(settings: Settings, machine: StateMachineBase) -> ZmqRaft:
+    return build_peer(settings, state_machine=lambda _: machine)
+
+
+def client_of(peer: ZmqRaft) -> ZmqRaftClient:
+    return ZmqRaftClient(peer.url, secret=SECRET, deadline_s=60.0)
+
+
+def update(client: ZmqRaftClient, count: int) -> None:
+    for future in [client.submit_update(b"%d" % number) for number in range(count)]:
+        future.result()
+
+
+def fill(settings: Settings, count: int) -> None:
+    """Write a log whose entries have no request ids, so compaction need not wait for them."""
+    log = FileLog.open(settings.data.log_path, settings.data.snapshot_path, capacity=settings.index_file_capacity)
+    entries = [LogEntry(index, 1, EntryType.STATE, REQUEST_ID_NONE, b"%d" % index) for index in range(1, count + 1)]
+    log.append(EntryBatch.from_entries(entries))
+    log.sync()
+    log.close()
+    state = RaftPersistence.open(settings.data.raft_path, peer_id=settings.id, cluster=settings.secret)
+    state.update_vote(1, None)
+    state.close()
+
+
+def drop(settings: Settings, index: int, term: int = 1, data: bytes = b"dropped\n") -> Path:
+    path = settings.data.compact_install_path
+    path.parent.mkdir(exist_ok=True)
+    SnapshotFile.create(path, index, term, [data]).close()
+    return path
+
+
+# --- by call ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_forced_compaction_and_the_start_from_its_snapshot(settings: Settings) -> None:
+    request_id = new_request_id()
+    first, compacted = Lines(), []
+    with peer_with(settings, first) as peer, client_of(peer) as client:
+        peer.on("compact", compacted.append)
+        repeated = client.request_update(request_id, b"only once")
+        update(client, 20)
+        assert peer.compact(force=True).result(60.0) == 22
+        assert (peer.engine.log.first_index, peer.engine.log.snapshot.index, compacted) == (23, 22, [22])
+        assert first.threads == {"zmqraft 1 compacts"}
+        # Nothing has changed, so the snapshot stays.
+        assert peer.compact(force=True).result(60.0) == 22
+        update(client, 3)
+        assert client.request_update(request_id, b"only once") == repeated == 2
+        with client.request_entries(previous_index=0) as entries:
+            received = list(entries)
+    chunk = received[0]
+    assert isinstance(chunk, SnapshotChunk)
+    assert (chunk.index, bytes(chunk.data)) == (22, b"".join(line + b"\n" for line in first.lines[:21]))
+    assert [entry.index for entry in received[1:]] == [23, 24, 25]
+    second = Lines()
+    with peer_with(settings, second) as peer, client_of(peer) as client:
+        assert second.restored == [22]
+        update(client, 2)
+        assert second.lines == [*first.lines, b"0", b"1"]
+        assert client.request_update(request_id, b"only once") == repeated
+
+
+@pytest.fixture
+def with_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the peer believe that a member runs zmq-raft."""
+    monkeypatch.setattr(Engine, "foreign_members", lambda engine: ["2"])
+
+
+@pytest.mark.usefixtures("with_zmq_raft")
+def test_a_compaction_waits_for_the_request_ids_if_there_may_be_peers_of_zmq_raft(
+    settings: Settings, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
+        update(client, 10)
+        assert peer.compact().result(60.0) == 11
+        assert peer.engine.log.first_index == 1
+        wait_for(lambda: client.request_log_info().waits_for, "the reason")
+        assert main(["info", "-u", peer.url, "-k", SECRET.decode()]) == 0
+        assert "1 cannot compact its log yet: the request ids up to entry 11 must be" in capsys.readouterr().err
+        update(client, 10)
+        # Otherwise no snapshot would ever be old enough.
+        assert peer.compact().result(60.0) == 11
+    # An id is forgotten when later entries are newer by its time to live.
+    short = dataclasses.replace(settings, request_id_ttl=2, request_id_ttl_accept_margin=1)
+    machine = Lines()
+    with peer_with(short, machine) as peer, client_of(peer) as client:
+        wait_for(lambda: [update(client, 16), peer.engine.log.first_index == 12][1], "the compaction to take place")
+        assert machine.restored == []
+    again = Lines()
+    with peer_with(settings, again) as peer:
+        wait_for(lambda: len(again.lines) == len(machine.lines), "everything to be applied")
+        assert again.restored == [11]
+        # Otherwise the peer would refuse every new update up to that time.
+        assert peer.engine.log.requests_forgotten_until < time.time()
+
+
+def test_an_update_whose_request_id_was_forgotten_is_refused(settings: Settings) -> None:
+    settings = dataclasses.replace(settings, request_id_cache_max=20)
+    request_id = new_request_id(time.time() - 100)
+    for machine in (Lines(), Lines()):
+        with peer_with(settings, machine) as peer, client_of(peer) as client:
+            if not machine.restored:
+                client.request_update(request_id, b"once")
+                assert client.request_update(request_id, b"once") == 2
+                update(client, 50)
+                assert peer.compact().result(60.0) == peer.engine.log.first_index - 1 == 52
+            with pytest.raises(RequestExpiredError, match=r"is 1\d\d s old, so the leader may have forgotten whether"):
+                client.request_update(request_id, b"once")
+            assert machine.lines.count(b"once") == 1
+
+
+def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
+    options = {"last_index": last_index, "consumer": "billing", "broadcast_timeout_ms": 100}
+    return ZmqRaftSubscriber(peer.url, secret=SECRET, deadline_s=60.0, **options)  # type: ignore[arg-type]
+
+
+def test_entries_stay_until_a_consumer_has_read_them(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(subscription, "_TELL_INTERVAL", 0.1)
+    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
+        with subscriber_of(peer):
+            wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
+        update(client, 10)
+        last = peer.compact().result(60.0)
+        drop(settings, last, peer.engine.raft.current_term)
+        with pytest.raises(ValueError, match=f"must wait: billing must read the entries up to {last} first"):
+            peer.install_snapshot().result(60.0)
+    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
+        # Both the peer and the consumer were restarted.
+        # At first, the state machine still has to apply the entries.
+        wait_for(lambda: "billing" in (client.request_log_info().waits_for or ""), "the reason")
+        assert main(["info", "-u", peer.url, "-k", SECRET.decode()]) == 0
+        shown = capsys.readouterr().err
+        assert f"cannot compact its log yet: billing must read the entries up to {last} first" in shown
+        assert "the consumer billing has read up to entry 0, " in shown
+        with subscriber_of(peer) as subscriber:
+            assert [subscriber.get(60.0).index for _ in range(last)] == list(range(1, last + 1))
+            assert peer.engine.log.first_index == 1
+            subscriber.done(last)
+            wait_for(lambda: peer.engine.log.first_index == last + 1, "the compaction")
+        client.forget_consumer("billing")
+        assert client.request_log_info().consumers == {}
+
+
+def test_a_consumer_that_is_too_far_behind_learns_what_it_has_missed(settings: Settings) -> None:
+    with peer_with(with_compaction(settings, consumer_bytes_max=100), Lines()) as peer, client_of(peer) as client:
+        with subscriber_of(peer):
+            wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
+        update(client, 10)
+        last = peer.compact().result(60.0)
+        assert peer.engine.log.first_index == last + 1
+        with subscriber_of(peer) as subscriber:
+            with pytest.raises(CompactedError, match=f"the entries 1 to {last} were deleted before the consumer 'bil"):
+                subscriber.get(60.0)
+            with pytest.raises(CompactedError) as caught:
+                subscriber.get(60.0)
+        with subscriber_of(peer, caught.value.first_index - 1) as subscriber:
+            update(client, 1)
+            assert subscriber.get(60.0).index == last + 1
+
+
+@pytest.mark.usefixtures("with_zmq_raft")
+def test_peers_of_zmq_raft_do_not_know_consumers(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscription, "_REFUSALS_MAX", 1)
+    with peer_with(settings, Lines()) as peer, subscriber_of(peer) as subscriber:  # noqa: SIM117
+        with pytest.raises(ConfigUpdateRefusedError, match="2 may run zmq-raft, which does not know consumers"):
+            list(subscriber)
+
+
+class Persistent(Lines):
+    """A state machine that has stored its state up to an index."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self.index = index
+
+    @property
+    def last_applied(self) -> int:
+        return self.index
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        super().restore(snapshot)
+        self.index = snapshot.index
+
+
+def test_a_persistent_state_machine_is_restored_only_from_a_snapshot_that_is_ahead_of_it(settings: Settings) -> None:
+    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
+        update(client, 10)
+        assert peer.compact(force=True).result(60.0) == 11
+        update(client, 5)
+    for index, restored, lines in ((10, [11], 15), (11, [], 5), (14, [], 2)):
+        machine = Persistent(index)
+        with peer_with(settings, machine) as peer:
+            wait_for(lambda: len(machine.lines) == lines, "the entries behind that to be applied")  # noqa: B023
+            assert (machine.restored, machine.lines[-1]) == (restored, b"4")
+    with pytest.raises(ConfigurationError, match="use the state machine's data that belongs to this log"):
+        peer_with(settings, Persistent(1000))
+
+
+class Failing(Lines):
+    fails: BaseException | None = RuntimeError("no view")
+
+    def snapshot(self) -> bytes | Iterable[bytes] | None:
+        if self.fails is not None:
+            raise self.fails
+        return self._failing()
+
+    def _failing(self) -> Iterator[bytes]:
+        yield b"some"
+        raise RuntimeError("half-way")
+
+
+def test_what_fails_in_a_snapshot_does_not_stop_the_peer(settings: Settings) -> None:
+    machine = Failing()
+    with peer_with(settings, machine) as peer, client_of(peer) as client:
+        update(client, 5)
+        with pytest.raises(RuntimeError, match="no view"):
+            peer.compact(force=True).result(60.0)
+        machine.fails = None
+        with pytest.raises(RuntimeError, match="half-way"):
+            peer.compact(force=True).result(60.0)
+        update(client, 5)
+        assert (peer.state, peer.engine.log.first_index) == ("leader", 1)
+
+
+class Bare(StateMachineBase):
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        pass
+
+
+def test_a_state_machine_without_snapshots(settings: Settings) -> None:
+    with peer_with(settings, Bare()) as peer, client_of(peer) as client:
+        update(client, 5)
+        with pytest.raises(ConfigurationError, match="does not implement snapshot"):
+            peer.compact(force=True).result(60.0)
+    with peer_with(settings, Lines()) as peer:
+        wait_for(lambda: peer.engine.last_applied >= 6, "everything to be applied")
+        peer.compact(force=True).result(60.0)
+    with pytest.raises(ConfigurationError, match=r"a snapshot \(index \d\), but Bare does not implement restore"):
+        peer_with(settings, Bare())
+    # A peer without a state machine can start from the snapshot.
+    build_peer(settings).close()
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_the_peer_serves_while_a_snapshot_is_written(settings: Settings, inline: bool) -> None:
+    may_go_on, began = threading.Event(), threading.Event()
+
+    class Slow(Lines):
+        def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+            began.set()
+            for line in lines:
+                may_go_on.wait()
+                yield line + b"\n"
+
+    machine = Slow()
+    machine.inline = inline
+    with peer_with(settings, machine) as peer, client_of(peer) as client:
+        try:
+            update(client, 5)
+            future = peer.compact(force=True)
+            assert began.wait(60.0)
+            update(client, 20)
+            assert len(machine.lines) == 25
+            assert not future.done()
+        finally:
+            may_go_on.set()
+        assert future.result(60.0) == 6
+        assert peer.engine.log.snapshot.read(0, 100) == b"0\n1\n2\n3\n4\n"
+
+
+def test_who_waits_is_told_when_the_peer_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Simulate a machine so fast that the compaction never pauses. It has to notice the end without a pause.
+    monkeypatch.setattr("zmqraft.server.runtime.compaction._WORK_MIN", math.inf)
+    began, may_go_on = threading.Event(), threading.Event()
+
+    class Slow(Lines):
+        def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+            began.set()
+            may_go_on.wait()
+            yield b"1"
+            yield b"2"
+
+    peer = peer_with(settings, Slow())
+    with peer, client_of(peer) as client:
+        update(client, 5)
+        futures = [peer.compact(force=True), peer.compact()]
+        assert began.wait(60.0)
+        closer = threading.Thread(target=peer.close)
+        closer.start()
+        for future in futures:
+            assert isinstance(future.exception(60.0), ClosedError)
+        may_go_on.set()
+        closer.join()
+    with pytest.raises(ClosedError):
+        peer.compact().result(0.0)
+    assert not settings.data.directory.joinpath("snap.next").exists()
+
+
+def test_a_snapshot_that_cannot_take_its_place_stops_the_peer(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, kept_max: int) -> None:
+        raise OSError(5, "Input/output error")
+
+    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
+        update(client, 5)
+        monkeypatch.setattr("zmqraft.storage.log.snapshots.replace_file", fail)
+        with pytest.raises(StorageFailedError, match="cannot install the snapshot of entry 6: Input/output error"):
+            peer.compact(force=True).result(60.0)
+        assert peer.wait_closed(60.0)
+    assert isinstance(peer.error, StorageFailedError)
+
+
+def test_a_stream_of_entries_under_way_goes_on_with_the_snapshot(tmp_path: Path) -> None:
+    settings = cluster_settings(tmp_path, 1, peer_msg_data_size=64, request_entries_pipelines=1)[0]
+    machine = Lines()
+    with peer_with(settings, machine) as peer, client_of(peer) as client:
+        update(client, 50)
+        with client.request_entries(previous_index=0) as entries:
+            first = next(entries)
+            assert peer.compact(force=True).result(60.0) == 51
+            update(client, 1)
+            received = [first, *entries]
+    found = [item for item in received if isinstance(item, LogEntry)]
+    chunks = [item for item in received if isinstance(item, SnapshotChunk)]
+    assert [entry.index for entry in found] == list(range(1, len(found) + 1))
+    assert b"".join(bytes(chunk.data) for chunk in chunks) == b"".join(line + b"\n" for line in machine.lines[:50])
+    assert {chunk.index for chunk in chunks} == {51}
+
+
+def test_all_peers_of_a_cluster_go_on_behind_a_compaction(tmp_path: Path) -> None:
+    machines = [Lines() for _ in range(3)]
+    all_settings = cluster_settings(tmp_path, 3, **PATIENT)
+    urls = [each.url for each in all_settings[0].peers]
+    peers = [peer_with(each, machine) for each, machine in zip(all_settings, machines, strict=True)]
+    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, deadline_s=60.0) as client:
+        for _ in range(3):
+            update(client, 20)
+            wait_for(lambda: len({len(machine.lines) for machine in machines}) == 1, "all to be applied everywhere")
+            assert all(future.result(60.0) > 20 for future in [peer.compact(force=True) for peer in peers])
+        update(client, 5)
+        wait_for(lambda: all(len(machine.lines) == 65 for machine in machines), "all to be applied everywhere")
+        assert all(peer.engine.log.first_index > 60 for peer in peers)
+    again = [Lines() for _ in range(3)]
+    peers = [peer_with(each, machine) for each, machine in zip(all_settings, again, strict=True)]
+    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, deadline_s=60.0) as client:
+        update(client, 5)
+        wait_for(lambda: all(len(machine.lines) == 70 for machine in again), "all to be applied everywhere")
+    assert all(machine.lines[:65] == machines[0].lines for machine in again)
+
+
+# --- by settings -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("changes", [{"after_entries": 30}, {"after_bytes": 600}])
+def test_settings_say_when(settings: Settings, changes: dict[str, int]) -> None:
+    fill(settings, 40)
+    machine = Lines()
+    with peer_with(with_compaction(settings, **changes, keep_files=1), machine) as peer:
+        wait_for(lambda: peer.engine.log.first_index >= 41, "the compaction")
+        log = peer.engine.log
+        assert isinstance(log, FileLog)
+        wait_for(lambda: not log.index_files()[0][1] < 24, "the removal of files")
+    log = FileLog.open(settings.data.log_path, settings.data.snapshot_path)
+    # One unneeded file is kept, the newest. Entry 41 is the leader's checkpoint.
+    assert (log.first_index, log.index_files()[0][1:]) == (42, (32, 39))
+    assert log.snapshot.read(0, 6) == b"1\n2\n3\n"
+    log.close()
+
+
+def test_settings_that_say_later(settings: Settings) -> None:
+    fill(settings, 20)
+    assert settings.data.compact.keep_snapshots == 2
+    with peer_with(with_compaction(settings, after_entries=1000, after_bytes=10**6, keep_files=0), Lines()) as peer:
+        wait_for(lambda: peer.engine.last_applied >= 20, "everything to be applied")
+        assert peer.compact().result(60.0) >= 20
+        wait_for(lambda: peer.engine.log.first_index > 20, "the compaction")
+
+
+def test_without_snapshots_the_settings_say_nothing(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
+    fill(settings, 20)
+    with peer_with(with_compaction(settings, after_entries=5), Bare()):
+        wait_for(lambda: "does not implement snapshot" in caplog.text, "a complaint")
+    assert caplog.text.count("does not implement snapshot") == 1
+
+
+# --- a dropped snapshot ----------------------------------------------------------------------------------------------
+
+
+def test_a_dropped_snapshot_is_installed(settings: Settings) -> None:
+    fill(settings, 20)
+    watching = with_compaction(settings, watch=True)
+    machine = Lines()
+    with peer_with(watching, machine) as peer, client_of(peer) as client:
+        path = drop(settings, 12)
+        wait_for(lambda: not path.exists(), "the snapshot to be taken")
+        assert (peer.engine.log.first_index, peer.engine.log.snapshot.read(0, 100)) == (13, b"dropped\n")
+        assert ClusterConfiguration.from_value(peer.engine.log.snapshot.context.peers) == peer.engine.raft.configuration
+        update(client, 2)
+        assert len(machine.lines) == 22
+        # A crash can leave the file behind after its installation. It is removed.
+        SnapshotFile.create(path, 12, 1, [b"dropped\n"]).close()
+        wait_for(lambda: not path.exists(), "the snapshot to be removed")
+    again = Lines()
+    with peer_with(settings, again) as peer:
+        wait_for(lambda: len(again.lines) == 11, "everything to be applied")
+        assert again.lines == [b"dropped", *machine.lines[12:]]
+
+
+@pytest.mark.usefixtures("with_zmq_raft")
+def test_what_is_dropped_and_no_compaction_stays_where_it_is(
+    settings: Settings, caplog: pytest.LogCaptureFixture
+) -> None:
+    fill(settings, 20)
+    caplog.set_level(logging.DEBUG, "zmqraft.server.runtime.compaction")
+    with peer_with(with_compaction(settings, watch=True), Lines()) as peer, client_of(peer) as client:
+        update(client, 1)
+        path = drop(settings, 12, term=7)
+        wait_for(lambda: "belongs to another log: its last entry has term 7, here it has 1" in caplog.text, "a warning")
+        drop(settings, 1000)
+        wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a remark")
+        path.write_bytes(b"rubbish")
+        wait_for(lambda: "the header breaks off at offset 0" in caplog.text, "a warning")
+        last = peer.engine.last_applied
+        drop(settings, last, peer.engine.raft.current_term)
+        wait_for(lambda: f"(index {last}) must wait: the request ids up to" in caplog.text, "a remark")
+        assert path.exists()
+        assert peer.engine.log.first_index == 1
+        with pytest.raises(ValueError, match="must wait"):
+            peer.install_snapshot().result(60.0)
+        assert peer.install_snapshot(force=True).result(60.0) == last
+        assert not path.exists()
+        with pytest.raises(FileNotFoundError):
+            peer.install_snapshot().result(60.0)
+
+
+def test_a_rotten_one_is_not_installed(settings: Settings) -> None:
+    fill(settings, 20)
+    with peer_with(settings, Lines()) as peer:
+        wait_for(lambda: peer.engine.last_applied >= 20, "everything to be applied")
+        path = drop(settings, 12)
+        content = path.read_bytes()
+        path.write_bytes(content[:-3] + b"x" + content[-2:])
+        with pytest.raises(Exception, match="does not match its checksum"):
+            peer.install_snapshot().result(60.0)
+        assert (peer.state, peer.engine.log.first_index) == ("leader", 1)
+
+
+# --- pieces ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sizes", [[], [0], [1], [6] * 100_000, [1 << 18] * 3, [700_000, 3, 0, 300_000], [1 << 20]])
+def test_a_snapshot_is_written_in_pieces_of_a_bounded_size(sizes: list[int]) -> None:
+    chunks = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
+    whole = b"".join(chunks)
+    rests: list[int] = []
+    pieces = list(pieces_of(chunks, lambda: rests.append(1)))
+    assert b"".join(pieces) == b"".join(pieces_of(whole)) == whole
+    assert all(0 < len(piece) <= 1 << 18 for piece in pieces)
+    assert len(pieces) <= len(whole) // (1 << 17) + 1
+    assert len(rests) >= len(chunks)
+
+
+# --- the configuration -----------------------------------------------------------------------------------------------
+
+
+def config_entry(index: int, *ids: str) -> LogEntry:
+    peers = [[peer_id, f"tcp://127.0.0.1:{9000 + int(peer_id)}"] for peer_id in ids]
+    return LogEntry(index, 1, EntryType.CONFIG, index.to_bytes(12, "big"), encode_json(peers))
+
+
+def configuration(*ids: str) -> ClusterConfiguration:
+    return ClusterConfiguration(tuple((peer_id, f"tcp://127.0.0.1:{9000 + int(peer_id)}") for peer_id in ids))
+
+
+def test_the_configuration_at_an_index_is_what_was_committed_there() -> None:
+    """A snapshot contains neither an older configuration nor one that may still be truncated.
+
+    See docs/faults.md, rows 25 and 26.
+    """
+    log = MemoryLog()
+    base = (configuration("1", "2", "3"), 0)
+    entries = [make_entry(1), config_entry(2, "1", "2"), make_entry(3), config_entry(4, "1", "2", "4"), make_entry(5)]
+    log.append(EntryBatch.from_entries(entries))
+    expected = [base, (configuration("1", "2"), 2), (configuration("1", "2"), 2), (configuration("1", "2", "4"), 4)]
+    assert [configuration_at(index, log, base) for index in (1, 2, 3, 4)] == expected
+    log.sync()
+    snapshot = log.begin_snapshot(3, SnapshotContext())([b""])
+    log.begin_compaction(snapshot)()
+    log.compact(snapshot)
+    assert configuration_at(3, log, expected[2]) == expected[2]
+    assert configuration_at(5, log, expected[2]) == expected[3]
+
+
+def test_a_peer_starts_with_the_configuration_of_its_snapshot(settings: Settings) -> None:
+    """If a later configuration is truncated, the peer returns to that of the snapshot, whatever the state file says.
+
+    See docs/faults.md, row W7.
+    """
+    peers = configuration("1", "2").to_value()
+    log = MemoryLog(snapshot=MemorySnapshot(10, 1, b"", SnapshotContext(peers, 7)))
+    log.append(EntryBatch.from_entries([make_entry(11), config_entry(12, "1", "2", "4")]))
+    log.sync()
+    persistence = MemoryPersistence()
+    persistence.update_peers(configuration("1", "2", "4").to_value(), bytes(12), 12)
+    raft = open_raft(settings, log, persistence, 10, 0.0, Random(1), is_admitted=True)
+    assert (raft.configuration, raft.configurations.base) == (
+        configuration("1", "2", "4"),
+        (7, configuration("1", "2")),
+    )
+    raft.configurations.truncate_after(11)
+    assert raft.configuration == configuration("1", "2")
+
+
+def test_a_snapshot_above_what_is_applied_is_refused() -> None:
+    cluster = VirtualCluster(1)
+    cluster.start()
+    cluster.commit(b"1")
+    peer = cluster.leader()
+    peer.log.append(EntryBatch.from_entries([LogEntry.checkpoint(peer.log.last_index + 1, peer.term)]))
+    with pytest.raises(InvariantError, match="cannot compact up to entry 3: only entries up to 2 are applied"):
+        peer.running.compact(MemorySnapshot(3, peer.term))
+    assert (peer.log.first_index, peer.running.raft.log.first_index) == (1, 1)
+
+
+class Later:
+    """A host that runs background work only when the test says so."""
+
+    def __init__(self) -> None:
+        self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self.index = 0
+
+    def take_view(self, on_view: ViewHandler) -> None:
+        on_view(self.index, b"state at %d" % self.index)
+
+    def in_background(
+        self, work: Callable[[], Any], on_done: Callable[[Any], None], on_error: Callable[[BaseException], None]
+    ) -> None:
+        self.jobs.append((work, on_done))
+
+    def compacted(self, index: int) -> None:
+        raise AssertionError(f"compacted at {index}")
+
+
+def test_a_leaders_snapshot_overtakes_a_compaction() -> None:
+    """If a leader's snapshot is installed while the compaction puts its own in place, the leader's wins."""
+    cluster = VirtualCluster(1)
+    cluster.start()
+    for number in range(10):
+        cluster.commit(b"%d" % number)
+    peer = cluster.peers["1"]
+    log, host = peer.log, Later()
+    compactor = Compactor(settings_of("1", ["1"]), peer.running, log)
+    compactor.attach(host)
+    host.index = 5
+    future = compactor.request(force=True, install=False)
+    compactor.tick(0.0)
+    # The first job looks for a snapshot to install. The second one writes the new snapshot.
+    for _ in range(2):
+        work, done = host.jobs.popleft()
+        done(work())
+        compactor.tick(10.0)
+    place, placed = host.jobs.popleft()
+    result = place()
+    receiver = log.begin_receive(9, log.term_at(9) or 0, 3, SnapshotContext())
+    receiver.write(b"new")
+    log.install(receiver.finish())
+    placed(result)
+    assert future.result(0) == 9
+    assert (log.snapshot.index, log.snapshot.read(0, 9), log.crash().snapshot.index) == (9, b"new", 9)

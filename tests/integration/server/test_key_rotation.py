@@ -1,0 +1,326 @@
+"""Clusters whose peers get keys, and other keys, while they run."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from support.command import PATIENCE_S, free_ports, run_command, write_config
+from support.hostile import RawConnection
+from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_peer, wait_for
+from zmqraft import constants
+from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
+from zmqraft.errors import ConfigurationError, RequestError
+from zmqraft.protocol import Protocols
+from zmqraft.protocol.url import with_key
+from zmqraft.server.config.settings import BroadcastSettings, PeerAddress, Settings
+from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.peer import ZmqRaft
+
+
+class Cluster:
+    """Running peers, by id."""
+
+    def __init__(self, settings: Sequence[Settings]) -> None:
+        self.settings = {each.id: each for each in settings}
+        self.peers: dict[str, ZmqRaft] = {}
+
+    def start(self, peer_id: str) -> None:
+        self.peers[peer_id] = peer = build_peer(self.settings[peer_id])
+        peer.start()
+
+    def restart(self, settings: Settings) -> None:
+        """Restart a peer with other settings, and wait until it has caught up."""
+        self.peers[settings.id].close()
+        self.settings[settings.id] = settings
+        self.start(settings.id)
+        self.wait_until_equal()
+
+    def wait_until_equal(self) -> None:
+        """Wait until all peers have what is committed now."""
+        index = max(peer.engine.raft.commit_index for peer in self.peers.values())
+        wait_for(lambda: all(peer.engine.last_applied >= index for peer in self.peers.values()), f"index {index}")
+
+    def leader(self) -> ZmqRaft:
+        wait_for(lambda: any(peer.state == "leader" for peer in self.peers.values()), "a leader")
+        return next(peer for peer in self.peers.values() if peer.state == "leader")
+
+
+@contextlib.contextmanager
+def running(settings: Sequence[Settings]) -> Iterator[Cluster]:
+    cluster = Cluster(settings)
+    try:
+        for each in settings:
+            cluster.start(each.id)
+        yield cluster
+    finally:
+        for peer in cluster.peers.values():
+            peer.close()
+
+
+class Load(threading.Thread):
+    """Makes updates until it is stopped, and keeps the first error."""
+
+    def __init__(self, urls: Sequence[str | tuple[str, str]], keys: Path | None) -> None:
+        super().__init__(daemon=True)
+        self._client = ZmqRaftClient(urls, secret=SECRET, keys=keys, deadline_s=PATIENCE_S)
+        self._is_stopping = False
+        self.count = 0
+        self.error: Exception | None = None
+
+    def run(self) -> None:
+        try:
+            with self._client:
+                while not self._is_stopping:
+                    self._client.request_update(None, b"load")
+                    self.count += 1
+        except Exception as error:
+            self.error = error
+
+    def __enter__(self) -> Load:
+        self.start()
+        self.wait_for_more()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._is_stopping = True
+        self.join(PATIENCE_S)
+        assert self.error is None
+
+    def wait_for_more(self) -> None:
+        before = self.count
+        wait_for(lambda: self.count > before + 10 or self.error, "more updates")
+        assert self.error is None
+
+
+def with_keys(settings: Settings, addresses: Sequence[PeerAddress], keys: Path) -> Settings:
+    """Return the settings of a peer that also takes clients with keys, at other urls than before."""
+    return replace(settings, peers=tuple(addresses), keys=key_of_peer(keys / settings.id))
+
+
+def with_plain_urls(settings: Sequence[Settings], keys: Path) -> list[PeerAddress]:
+    """Return the addresses of peers that get keys, and new urls for programs with keys."""
+    return [
+        replace(peer, url=f"tcp://127.0.0.1:{port}?key={key_of_peer(keys / peer.id).public}", plain=peer.url)
+        for peer, port in zip(settings[0].peers, free_ports(len(settings)), strict=True)
+    ]
+
+
+def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
+    """The steps of docs/security.md, "Turning on keys". Nobody notices."""
+    settings, keys = cluster_settings(tmp_path, 3), tmp_path / "keys"
+    for role in ("writer", "admin"):
+        create_key(keys / role, role)
+    addresses = with_plain_urls(settings, keys)
+    members = [(peer.id, peer.url) for peer in addresses]
+    with running(settings) as cluster:
+        with Load([each.url for each in settings], None) as old_load:
+            for each in settings:
+                cluster.restart(with_keys(each, addresses, keys))
+                old_load.wait_for_more()
+            with Load(members, keys / "writer") as load:
+                peers = [{"id": peer.id, "url": peer.url, "plain": peer.plain} for peer in addresses]
+                config = write_config(tmp_path, peers, secret=SECRET.decode(), keys="keys")
+                # The next step would lock out programs without keys, so nobody should be told to hurry.
+                assert b"disagree" not in run_command("doctor", "-c", config).stdout
+                assert run_command("config", "-c", config).stderr == b""
+                result = run_command("config", "-c", config, "--addresses", "--timeout", str(PATIENCE_S))
+                assert result.returncode == 0, result.stderr.decode()
+                cluster.wait_until_equal()
+                load.wait_for_more()
+                old_load.wait_for_more()
+                old_load.__exit__()
+                only_keys = [replace(peer, plain=None) for peer in addresses]
+                for each in settings:
+                    cluster.restart(with_keys(each, only_keys, keys))
+                    load.wait_for_more()
+        assert cluster.leader().peers == dict(members)
+
+
+def test_peers_with_and_without_keys(tmp_path: Path) -> None:
+    """A peer without keys stands for one of zmq-raft, which knows only the plain urls."""
+    settings, keys = cluster_settings(tmp_path, 3), tmp_path / "keys"
+    for role in ("admin", "reader"):
+        create_key(keys / role, role)
+    first, second, _ = with_plain_urls(settings, keys)
+    plain = settings[0].peers[2]
+    addresses = [first, second, replace(plain, url=with_key(plain.url, "none"))]
+    with running([*(with_keys(each, addresses, keys) for each in settings[:2]), settings[2]]) as cluster:
+        urls = [(peer.id, peer.url) for peer in addresses]
+        leader = cluster.leader()
+        with ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as client:
+            for target_id in ("1", "2", "3"):
+                if target_id != leader.id:
+                    leader.transfer_leadership(target_id).result(PATIENCE_S)
+                    leader = cluster.leader()
+                client.request_update(None, b"data")
+            with pytest.raises(RequestError, match="needs the public key of the peer, like the others"):
+                client.request_config_update(None, urls)
+        # The encrypted urls still know roles.
+        vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "2", 1000, 1000, 1000)
+        with RawClient(first.url, keys=key_of_peer(keys / "reader")) as reader:
+            reader.send(b"\1", *vote)
+            assert reader.receive()[1] == constants.DENIED
+        assert {peer.engine.raft.configuration.urls[plain.id] for peer in cluster.peers.values()} == {plain.url}
+        peers = [{"id": peer.id, "url": peer.url, "plain": peer.plain} for peer in addresses]
+        config = write_config(tmp_path, peers, secret=SECRET.decode(), keys="keys")
+        result = run_command("doctor", "-c", config)
+        assert b"disagree" not in result.stdout, result.stdout
+
+
+def test_programs_without_keys_reach_a_peer_behind_nat(tmp_path: Path) -> None:
+    """The address of the peer belongs to the router. Both urls are bound on another one."""
+    settings, keys = cluster_settings(tmp_path, 1)[0], tmp_path / "keys"
+    (own,), port = with_plain_urls([settings], keys), free_ports(1)[0]
+    addresses = [replace(own, url=own.url.replace("127.0.0.1", "192.0.2.1"), plain=f"tcp://192.0.2.1:{port}")]
+    bind = with_key(own.url, "")
+    with running([replace(with_keys(settings, addresses, keys), router_bind=bind)]) as cluster:
+        cluster.leader()
+        for url, key in ((f"tcp://127.0.0.1:{port}", None), (own.url, key_of_peer(keys / "1"))):
+            with RawClient(url, keys=key) as client:
+                client.send(b"\1", b"^", SECRET)
+                assert client.receive()[0] == b"\1"
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is_new: bool) -> None:
+    """It asks the others, because only they can tell it which key the leader has now.
+
+    If it starts without data, it has the new key in its configuration, and still belongs to the same cluster.
+    """
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    settings = cluster_settings(tmp_path, 3, keys=keys)
+    with running(settings) as cluster:
+        wait_for(lambda: all(peer.engine.last_applied for peer in cluster.peers.values()), "the bootstrap")
+        cluster.peers["3"].close()
+        if is_new:
+            shutil.rmtree(settings[2].data.directory)
+        new_key = key_of_peer(keys / "new")
+        members = {each.id: each.url for each in settings} | {"2": with_key(settings[1].url, new_key.public)}
+        peers = [replace(peer, url=members[peer.id]) for peer in settings[0].peers]
+        with (
+            ThreadPoolExecutor(1) as executor,
+            ZmqRaftClient([*members.items()], secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as admin,
+        ):
+            # Without the third peer, the change needs the second one, with its new key.
+            change = executor.submit(admin.request_config_update, None, [*members.items()])
+            wait_for(lambda: cluster.peers["1"].engine.raft.configuration.urls == members, "the new key")
+            cluster.peers["2"].close()
+            cluster.settings["2"] = replace(settings[1], peers=tuple(peers), keys=new_key)
+            cluster.start("2")
+            change.result(PATIENCE_S)
+            if cluster.leader().id != "2":
+                cluster.leader().transfer_leadership("2").result(PATIENCE_S)
+            cluster.settings["3"] = replace(settings[2], peers=tuple(peers)) if is_new else settings[2]
+            cluster.start("3")
+            index = admin.request_update(None, b"data")
+            wait_for(lambda: cluster.peers["3"].engine.last_applied >= index, "the entry")
+
+
+def test_a_peer_refuses_its_own_old_key(tmp_path: Path) -> None:
+    """It can hear of the new one before its restart."""
+    settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
+    members = tuple((each.id, each.url) for each in settings)
+    peer = build_peer(settings[0])
+    try:
+        host = peer._host
+        assert host._access is not None
+        own = host._access.keys.public
+        assert own in host._access.roles
+        replaced = ("1", with_key(settings[0].url, "0" * 64))
+        peer.engine.raft.configurations = ConfigurationHistory(ClusterConfiguration((replaced, *members[1:])), 1)
+        host._follow_members()
+        assert own not in host._access.roles
+        assert "0" * 64 in host._access.roles
+    finally:
+        peer.close()
+
+
+def test_changes_that_would_separate_the_members(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    settings = cluster_settings(tmp_path, 2, keys=keys)
+    urls = [(each.id, each.url) for each in settings]
+    with running(settings), ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as admin:
+        for members, reason in {
+            (*urls, ("3", "tcp://127.0.0.1:1")): "needs the public key of the peer",
+            (("1", with_key(urls[0][1], "")),): "must be consistent",
+            (urls[0], ("3", with_key(urls[0][1], "0" * 64))): "must be unique",
+            tuple((peer_id, with_key(url, "0" * 64)) for peer_id, url in urls): "only one member at a time",
+        }.items():
+            with pytest.raises(RequestError, match=reason):
+                admin.request_config_update(None, members)
+
+
+def test_a_subscriber_with_keys_needs_no_publisher(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """While programs without keys are welcome, only they can use the publisher."""
+    settings, keys = cluster_settings(tmp_path, 1), tmp_path / "keys"
+    create_key(keys / "writer", "writer")
+    addresses = with_plain_urls(settings, keys)
+    with (
+        running([with_keys(settings[0], addresses, keys)]),
+        ZmqRaftSubscriber(addresses[0].url, secret=SECRET, keys=keys / "writer", deadline_s=PATIENCE_S) as subscriber,
+        ZmqRaftSubscriber(settings[0].url, secret=SECRET, deadline_s=PATIENCE_S) as plain_subscriber,
+    ):
+        for _ in range(2):
+            index = subscriber.request_update(None, b"data")
+            for each in (subscriber, plain_subscriber):
+                while each.get(PATIENCE_S).index < index:
+                    pass
+    assert "cannot connect" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"keys": None}, "keys: is missing, although peers\\[0\\] has a key"),
+        ({"keys": "others"}, "peers\\[0\\].url: the key of .* write that one"),
+        ({"peers": (PeerAddress("1", "tcp://h:1"),)}, "peers\\[0\\].url: tcp://h:1 needs the public key of its peer"),
+    ],
+)
+def test_settings_and_keys_must_match(tmp_path: Path, changes: dict[str, object], reason: str) -> None:
+    (settings,) = cluster_settings(tmp_path, 1, keys=tmp_path / "keys")
+    if changes.get("keys"):
+        changes = {"keys": key_of_peer(tmp_path / "others")}
+    with pytest.raises(ConfigurationError, match=reason):
+        replace(settings, broadcast=BroadcastSettings(), **changes)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("name", [b"nobody", b"\xff"])
+def test_programs_without_keys_cannot_claim_one(tmp_path: Path, name: bytes) -> None:
+    """Anybody can send ZeroMQ the property in which it tells the key of a client."""
+    settings, keys = cluster_settings(tmp_path, 1), tmp_path / "keys"
+    with running([with_keys(settings[0], with_plain_urls(settings, keys), keys)]) as cluster:
+        peer = cluster.leader()
+        port = int(settings[0].url.rpartition(":")[2])
+        with RawConnection(port, b"DEALER", b"\7User-Id" + len(name).to_bytes(4, "big") + name) as connection:
+            connection.socket.sendall(b"\1\1\1" + b"\1\1^" + bytes([0, len(SECRET)]) + SECRET)
+            assert connection.read(3) == b"\1\1\1"
+        assert peer.state == "leader"
+
+
+def test_what_another_peer_has_said_about_keys_ends_with_the_next_change(tmp_path: Path) -> None:
+    """A candidate asks who is a member. If a key is replaced soon after that, the old one is worth nothing."""
+    settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
+    members = [(each.id, each.url) for each in settings]
+    peer = build_peer(settings[0])
+    try:
+        engine = peer.engine
+        answer = Protocols.REQUEST_CONFIG.encode_response(False, "2", [list(member) for member in members])
+        engine.receive_reply("3", [b"\xff\xff\xff\xfe", *answer], 0.0)
+        assert {*engine.members(0.5)} == {*members}
+        changed = ("3", with_key(settings[2].url, "0" * 64))
+        engine.raft.configurations = ConfigurationHistory(ClusterConfiguration((*members[:2], changed)), 1)
+        assert {*engine.members(1.0)} == {*members[:2], changed}
+    finally:
+        peer.close()

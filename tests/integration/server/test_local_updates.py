@@ -1,0 +1,395 @@
+"""Updates through a peer in the same process return what its state machine returned."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import zmqraft.asyncio
+from support.local_cluster import cluster_settings, wait_for
+from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError, new_request_id
+from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
+from zmqraft.client import ZmqRaftClient
+from zmqraft.errors import LocalProtocolError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.server import ZmqRaft, build_peer
+from zmqraft.server.runtime.local_updates import LocalUpdates
+from zmqraft.testing.simulator import SimulatedCluster
+from zmqraft.testing.simulator.clients import SimulatedClient
+from zmqraft.testing.simulator.machine import encode_command
+
+LONG_S = 60.0
+
+
+class Sum(StateMachineBase):
+    """Adds up numbers, and returns the sum after each update."""
+
+    def __init__(self, inline: bool = False) -> None:
+        self.inline = inline
+        self.sum = 0
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> list[int | None]:
+        return [self.apply(entry) for entry in entries]
+
+    def apply(self, entry: LogEntry) -> int | None:
+        if not entry.is_state:
+            return None
+        self.sum += int(entry.data)
+        return self.sum
+
+
+class Silent(StateMachineBase):
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        """Return no results."""
+
+
+@contextlib.contextmanager
+def running(directory: Path, size: int, make: Any) -> Iterator[list[ZmqRaft]]:
+    with contextlib.ExitStack() as stack:
+        settings = cluster_settings(
+            directory,
+            size,
+        )
+        peers = [stack.enter_context(build_peer(each, state_machine=lambda _: make())) for each in settings]
+        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
+        yield peers
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_results_come_back_through_every_peer(tmp_path: Path, inline: bool) -> None:
+    with running(tmp_path, 3, lambda: Sum(inline)) as peers:
+        expected = 0
+        for number in range(1, 10):
+            expected += number
+            assert peers[number % 3].update(b"%d" % number).result(LONG_S) == expected
+        futures = [peers[number % 3].update(b"1") for number in range(300)]
+        assert sorted(future.result(LONG_S) for future in futures) == list(range(expected + 1, expected + 301))
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_process_cannot_use_the_peer(tmp_path: Path) -> None:
+    """It says so instead of waiting forever."""
+    with running(tmp_path, 1, Sum) as (peer,):
+        assert peer.update(b"1").result(LONG_S) == 1
+        child = os.fork()
+        if child == 0:
+            refused = 0
+            try:
+                for call in (lambda: peer.update(b"1"), peer.read_index, lambda: peer.wait_applied(1)):
+                    with contextlib.suppress(ClosedError):
+                        call().result(5.0)
+                        break
+                    refused += 1
+            finally:
+                os._exit(refused)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+
+
+def test_a_machine_without_results(tmp_path: Path) -> None:
+    with running(tmp_path, 1, Silent) as (peer,):
+        assert peer.update(b"data").result(LONG_S) is None
+
+
+def test_waiting_for_an_index_to_be_applied(tmp_path: Path) -> None:
+    with running(tmp_path, 3, Sum) as peers:
+        follower = next(peer for peer in peers if peer.state == "follower")
+        ahead = follower.wait_applied(1000)
+        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, deadline_s=LONG_S) as client:
+            index = client.request_update(None, b"7")
+        assert follower.wait_applied(index).result(LONG_S) >= index
+        assert follower.state_machine.sum == 7  # type: ignore[attr-defined]
+        assert not ahead.done()
+        for peer in peers:
+            peer.close()
+        with pytest.raises(ClosedError):
+            ahead.result(LONG_S)
+        with pytest.raises(ClosedError):
+            follower.wait_applied(1)
+        with pytest.raises(ClosedError):
+            follower.update(b"1")
+
+
+def test_the_last_applied_index_includes_what_a_caller_has_waited_for(tmp_path: Path) -> None:
+    with running(tmp_path, 1, Sum) as (peer,):
+        seen: list[int] = []
+        peer.wait_applied(2).add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
+        peer.update(b"1").result(LONG_S)
+        assert seen == [0]
+
+
+def test_a_linearizable_read_here(tmp_path: Path) -> None:
+    with running(tmp_path, 3, Sum) as peers:
+        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, deadline_s=LONG_S) as client:
+            for number in range(1, 20):
+                index = client.request_update(None, b"1")
+                for peer in peers:
+                    assert peer.read_index().result(LONG_S) >= index
+                    assert peer.state_machine.sum == number  # type: ignore[attr-defined]
+        reading = peers[0].read_index(deadline_s=LONG_S)
+        reading.cancel()
+        waiting = [peers[0].read_index() for _ in range(100)]
+        assert {future.result(LONG_S) for future in waiting} == {index}
+    with pytest.raises(ClosedError):
+        peers[0].read_index()
+
+
+def test_a_read_waits_for_entries_that_this_peer_lacks() -> None:
+    cluster = SimulatedCluster(3)
+    cluster.start()
+    cluster.run_until(cluster.leader)
+    leader = cluster.leader()
+    assert leader is not None
+    follower = next(peer for peer in cluster.alive if peer is not leader)
+    cluster.network.filter = lambda is_reply, source, target, _: (
+        is_reply
+        or (source, target)
+        != (
+            leader.id,
+            follower.id,
+        )
+    )
+    request_id = new_request_id(leader.wall_seconds())
+    update = leader.local_updates.update(encode_command("put", "x", 1), request_id, None)
+    cluster.run_until(update.done)
+    reading = follower.local_updates.read_index(None)
+    cluster.run(0.05)
+    assert not reading.done()
+    cluster.network.filter = None
+    cluster.run_until(reading.done)
+    assert follower.running.last_applied >= leader.running.last_applied
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_peers_that_joined_find_the_leader_without_the_first_member(restarts: bool) -> None:
+    """Their settings list only the first member, which is gone."""
+    cluster = SimulatedCluster(1)
+    joined = [cluster.add(peer_id, ["1"]) for peer_id in "23"]
+    cluster.start()
+    cluster.run_until(cluster.leader)
+    for peer in joined:
+        # Their clients learn the members when there is only one.
+        cluster.run_until(peer.local_updates.read_index(None).done)
+    operator = SimulatedClient(cluster, "operator", Random(0))
+    operator.stop()
+    operator.change_members("123")
+    cluster.run_until(lambda: operator.is_idle and all("3" in peer.running.raft.configuration for peer in joined))
+    cluster.kill("1")
+    if restarts:
+        for peer in joined:
+            cluster.kill(peer.id)
+            cluster.start(peer.id)
+    for peer in joined:
+        reading = peer.local_updates.read_index(None)
+        cluster.run_until(reading.done)
+        assert reading.result() >= 1
+
+
+def test_repetition(tmp_path: Path) -> None:
+    with running(tmp_path, 1, Sum) as (peer,):
+        request_id = new_request_id()
+        futures = [peer.update(b"5", request_id=request_id) for _ in range(3)]
+        assert futures[0].result(LONG_S) == 5
+        # The other futures are for the same entry. If it was applied earlier, its result is gone.
+        for future in futures[1:]:
+            error = future.exception(LONG_S)
+            assert isinstance(error, ResultForgottenError) or future.result() == 5
+        with pytest.raises(ResultForgottenError) as caught:
+            peer.update(b"5", request_id=request_id).result(LONG_S)
+        assert peer.wait_applied(caught.value.index).result(LONG_S)
+        assert peer.update(b"1").result(LONG_S) == 6
+
+
+def test_deadlines_and_cancellation(tmp_path: Path) -> None:
+    (settings, *_) = cluster_settings(tmp_path, 3)
+    with build_peer(settings, state_machine=lambda _: Sum()) as alone:
+        with pytest.raises(RequestTimeoutError):
+            alone.update(b"1", deadline_s=0.1).result(LONG_S)
+        with pytest.raises(LocalProtocolError):
+            alone.update(b"")
+        cancelled = alone.update(b"1")
+        assert cancelled.cancel()
+        wait_for(lambda: not alone._host.local_updates._updates, "nothing to wait for")
+        waiting = alone.update(b"1")
+    with pytest.raises(ClosedError):
+        waiting.result(LONG_S)
+
+
+def test_a_wrong_number_of_results_stops_the_peer(tmp_path: Path) -> None:
+    class Wrong(StateMachineBase):
+        def apply_entries(self, entries: EntryBatch, term: int) -> list[int]:
+            return [1, 2, 3, 4, 5]
+
+    (settings,) = cluster_settings(tmp_path, 1)
+    with build_peer(settings, state_machine=lambda _: Wrong()) as peer:
+        assert peer.wait_closed(LONG_S)
+        assert isinstance(peer.error, PeerFailedError)
+        assert "5 results for 1 entries" in str(peer.error)
+
+
+def test_callers_learn_why_the_state_machine_has_failed(tmp_path: Path) -> None:
+    with running(tmp_path, 1, Sum) as (peer,):
+        reading = peer.wait_applied(1000)
+        for call in (lambda: peer.update(b"no number"), lambda: reading, lambda: peer.update(b"1"), peer.read_index):
+            with pytest.raises(ClosedError, match=r"the peer has failed: .* entry 2 .*invalid literal"):
+                call().result(LONG_S)
+
+
+def test_a_reply_that_comes_while_the_entry_is_applied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The result is not forgotten if the leader answers just before this peer has found it."""
+    (settings,) = cluster_settings(tmp_path, 1)
+    updates, committing, request_id = LocalUpdates(settings, 0), Future[int](), new_request_id()
+    monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
+    with contextlib.closing(updates):
+        result = updates.update(b"1", request_id, None)
+        find_results = updates._find_results
+
+        def find_late(batch: EntryBatch, results: Sequence[Any] | None) -> None:
+            committing.set_result(1)
+            find_results(batch, results)
+
+        monkeypatch.setattr(updates, "_find_results", find_late)
+        updates.applied(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, request_id, b"1")]), ["result"])
+        assert result.result(LONG_S) == "result"
+
+
+def test_what_comes_with_a_snapshot_has_no_result(tmp_path: Path) -> None:
+    (settings,) = cluster_settings(tmp_path, 1)
+    updates = LocalUpdates(settings, 0)
+    committing: Future[int] = Future()
+
+    class Client:
+        def submit_update(self, data: bytes, **_: object) -> Future[int]:
+            return committing
+
+        def close(self) -> None:
+            """Do nothing."""
+
+    updates._client = Client()  # type: ignore[assignment]
+    request_id = new_request_id()
+    future = updates.update(b"data", request_id, None)
+    updates.restored(4)
+    committing.set_result(5)
+    assert not future.done()
+    updates.restored(7)
+    assert isinstance(future.exception(LONG_S), ResultForgottenError)
+    entry = LogEntry(8, 1, EntryType.STATE, request_id, b"data")
+    committing = Future()
+    future = updates.update(b"data", request_id, None)
+    updates.applied(EntryBatch.from_entries([entry]), ["result"])
+    assert not future.done()
+    committing.set_result(8)
+    assert future.result(LONG_S) == "result"
+    updates.close()
+
+
+class Log(zmqraft.asyncio.StateMachineBase):
+    """A state machine with coroutines that stores the data of its entries. It answers messages with their number."""
+
+    def __init__(self) -> None:
+        self.data: list[bytes] = []
+        self.loop = asyncio.get_running_loop()
+        self.roles: list[str] = []
+
+    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[int]:
+        for entry in entries:
+            await asyncio.sleep(0)
+            assert asyncio.get_running_loop() is self.loop
+            self.data += [entry.data] * entry.is_state
+        return [entry.index for entry in entries]
+
+    async def snapshot(self) -> list[bytes]:
+        return [*self.data]
+
+    async def restore(self, snapshot: SnapshotBase) -> None:
+        assert asyncio.get_running_loop() is self.loop
+        self.data = [b"".join(snapshot.chunks())]
+
+    async def on_message(
+        self, peer: PeerHandle, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]
+    ) -> None:
+        peer.send(route, [b"%d" % len(self.data)])
+
+    async def role_changed(self, role: str, term: int) -> None:
+        self.roles.append(role)
+
+
+def test_a_state_machine_of_coroutines(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        machine = Log()
+        (settings,) = cluster_settings(tmp_path, 1)
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: machine) as peer:
+            indexes = await asyncio.gather(*(peer.update(b"%d" % number) for number in range(20)))
+            assert len(set(indexes)) == 20
+            assert sorted(machine.data) == sorted(b"%d" % number for number in range(20))
+            assert await peer.wait_applied(max(indexes)) >= max(indexes)
+            async with zmqraft.asyncio.ZmqRaftClient(peer.url, secret=settings.secret, deadline_s=LONG_S) as client:
+                assert await client.request_message(b"count") == [b"20"]
+            waiting = asyncio.ensure_future(peer.wait_closed())
+            assert (peer.state, peer.leader_id, peer.error) == ("leader", "1", None)
+            assert (peer.term, peer.commit_index, peer.last_applied, peer.prune_index) == (1, 21, 21, 1)
+            assert peer.peers == {"1": peer.url}
+        await waiting
+        assert "leader" in machine.roles
+        assert peer.state == "closed"
+        await peer.wait_closed()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(scenario())
+
+
+def test_such_a_machine_is_restored_in_its_event_loop(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        first, second = Log(), Log()
+        (settings,) = cluster_settings(tmp_path, 1)
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: first) as peer:
+            await peer.update(b"a")
+            await peer.update(b"b")
+            await peer.compact(force=True)
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: second):
+            assert second.data == [b"ab"]
+
+    asyncio.run(scenario())
+
+
+def test_a_failure_of_such_a_machine_stops_the_peer(tmp_path: Path) -> None:
+    class Broken(Log):
+        async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[int]:
+            raise KeyError("broken")
+
+    async def scenario() -> None:
+        machine = Broken()
+        (settings,) = cluster_settings(tmp_path, 1)
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: machine) as peer:
+            await peer.wait_closed()
+            assert isinstance(peer.error, PeerFailedError)
+            with pytest.raises(ClosedError):
+                await peer.wait_applied(1)
+
+    asyncio.run(scenario())
+
+
+def test_a_start_that_is_cancelled_leaves_no_peer(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        (settings,) = cluster_settings(tmp_path, 1)
+        for _ in range(3):
+            peer = zmqraft.asyncio.build_peer(settings, state_machine=lambda _: Silent())
+            starting = asyncio.ensure_future(peer.start())
+            await asyncio.sleep(0.001)
+            starting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await starting
+            assert peer.state == "closed"
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: Silent()) as running_peer:
+            assert await running_peer.update(b"data") is None
+
+    asyncio.run(scenario())
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("zmqraft 1")]

@@ -1,0 +1,143 @@
+"""Peers of two clusters that reach each other by mistake stay apart and report it. In virtual time."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from zmqraft.constants import CAPABILITIES, PING
+from zmqraft.protocol import Protocols
+from zmqraft.server.engine.peers.identities import routing_id
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def data(peer: Peer) -> list[bytes]:
+    return [entry.data for entry in peer.applied if entry.is_state]
+
+
+def write_to(cluster: VirtualCluster, peer_id: str, value: bytes) -> None:
+    request_id = cluster.update(peer_id, value)
+    cluster.run_until(lambda: cluster.committed(request_id) is not None)
+
+
+def test_peers_join_the_one_that_lists_only_itself() -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    cluster.peers["1"].configured = ["1"]
+    cluster.start()
+    cluster.commit(b"first")
+    cluster.run(10.0)
+    assert [(peer.members, data(peer)) for peer in cluster.alive] == [("1", [b"first"])] * 3
+
+
+def test_a_member_that_comes_back_with_the_data_of_another_cluster(caplog: pytest.LogCaptureFixture) -> None:
+    cluster, other = (VirtualCluster(3, seed, is_bootstrapped=False) for seed in (1, 2))
+    for each in (cluster, other):
+        each.start()
+        for number in range(5):
+            each.commit(b"%d of %d" % (number, each is cluster))
+        each.run(1.0)
+    follower = next(peer for peer in cluster.peers.values() if peer.role == "follower" and peer.id in other.peers)
+    swapped = other.peers[follower.id]
+    cluster.crash(follower.id)
+    other.crash(follower.id)
+    follower.log, follower.persistence = swapped.log, swapped.persistence
+    before = follower.entries()
+    cluster.run(1.0)
+    cluster.start(follower.id)
+    cluster.commit(b"without it")
+    cluster.run(5.0)
+    assert follower.entries() == before
+    assert follower.failure is None
+    assert cluster.leader().role == "leader"
+    assert any("another cluster" in message for message in warnings(caplog))
+
+
+def test_a_peer_that_joins_takes_the_id_of_the_cluster_and_keeps_it() -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    four = cluster.add("4", "123")
+    cluster.start()
+    cluster.commit(b"first")
+    cluster.change("1234")
+    cluster.run_until(lambda: four.role == "follower")
+    cluster.crash("4")
+    cluster.start("4")
+    last = cluster.commit(b"second")
+    cluster.run_until(lambda: four.running.last_applied >= last)
+    ids = [peer.persistence.cluster_id for peer in cluster.peers.values()]
+    assert len(set(ids)) == 1
+    assert ids[0]
+
+
+def test_a_peer_that_joins_does_not_read_from_two_clusters() -> None:
+    """The configuration of peer 4 lists peer 1, which leads its own cluster, and peers 2 and 3 of another one."""
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    four = cluster.add("4", "123")
+    cluster.peers["1"].configured = ["1"]
+    cluster.peers["2"].configured = cluster.peers["3"].configured = ["2", "3"]
+    cluster.start("1", "2", "3")
+    cluster.run_until(lambda: len(cluster.leaders) == 2)
+    for leader in cluster.leaders:
+        for number in range(3):
+            write_to(cluster, leader.id, b"%d of %s" % (number, leader.id.encode()))
+    cluster.start("4")
+    cluster.run_until(lambda: len(data(four)) == 3)
+    source = next(peer for peer in cluster.leaders if data(peer) == data(four))
+    other = next(peer for peer in cluster.leaders if peer is not source)
+    write_to(cluster, other.id, b"more")
+    source_ids = "1" if source.id == "1" else "23"
+    cluster.crash(*source_ids)
+    cluster.run(30.0)
+    assert [value[-1:] for value in data(four)] == [source.id.encode()] * 3
+
+
+def test_data_of_zmq_raft_has_no_id_and_belongs_to_any_cluster(caplog: pytest.LogCaptureFixture) -> None:
+    """When a cluster moves from zmq-raft peer by peer, each may start with a different configuration."""
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    cluster.start()
+    cluster.commit(b"first")
+    cluster.run(1.0)
+    cluster.crash("1", "2", "3")
+    for peer_id in "12":
+        cluster.peers[peer_id].persistence.cluster_id = cluster.peers[peer_id].persistence.admission = None
+    cluster.start()
+    last = cluster.commit(b"second")
+    cluster.run_until(lambda: all(peer.running.last_applied >= last for peer in cluster.peers.values()))
+    assert not [message for message in warnings(caplog) if "another cluster" in message]
+
+
+def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader() -> None:
+    """Two clusters use the same ids and the same secret, and one has a wrong url in its configuration."""
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    cluster.start()
+    leader = cluster.leader()
+    cluster.commit(b"first")
+    cluster.run(0.5)
+    follower = next(peer for peer in cluster.peers.values() if peer is not leader)
+    before = follower.entries()
+    who = Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, leader.id, b"another run")
+    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, leader.id, leader.term, 1, leader.term, 1)
+    vote = Protocols.PRE_VOTE.encode_request(b"?", SECRET, leader.id, 50, 99, 50, False, b"another run")
+    for frames in (who, append, vote, append):
+        cluster.request(follower.id, b"\7", frames, routing_id(bytes(8), follower.id, "ab" * 8))
+    cluster.run(0.01)
+    assert follower.running.dropped["wrong cluster"] == 4
+    assert (follower.entries(), follower.term) == (before, leader.term)
+    last = cluster.commit(b"second")
+    cluster.run_until(lambda: follower.running.last_applied >= last)
+    assert cluster.leader() is leader
+
+
+def test_a_leader_ignores_the_pings_of_a_former_member() -> None:
+    """After ``zmqraft recover``, a response would lift the old members into the survivor's term."""
+    cluster = VirtualCluster(1)
+    cluster.start()
+    cluster.commit(b"first")
+    ping = Protocols.PING.encode_request(PING, SECRET, "2", 0, 1)
+    cluster.request("1", b"\7", ping, routing_id(bytes(8), "1", ""))
+    cluster.run(0.1)
+    assert b"\7" not in cluster.client_replies

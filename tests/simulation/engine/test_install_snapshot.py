@@ -1,0 +1,535 @@
+"""Leaders send snapshots to followers that need compacted entries (section 7 of the paper). In virtual time.
+
+See docs/faults.md, "Snapshots".
+"""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
+from zmqraft import constants
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.errors import InvariantError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, new_request_id
+from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
+from zmqraft.storage import MemorySnapshot
+
+
+def peers_of(cluster: VirtualCluster) -> tuple[Peer, Peer, Peer]:
+    """Return the leader, a follower, and the other follower."""
+    leader = cluster.leader()
+    one, other = (peer for peer in cluster.peers.values() if peer is not leader)
+    return leader, one, other
+
+
+def advance(cluster: VirtualCluster, count: int) -> int:
+    return max(cluster.commit(b"update %d" % number) for number in range(count))
+
+
+def compact_all(cluster: VirtualCluster, *peers: Peer, index: int) -> None:
+    cluster.run_until(lambda: all(peer.running.last_applied >= index for peer in peers))
+    for peer in peers:
+        peer.compact(index)
+
+
+def fallen_behind(cluster: VirtualCluster, count: int = 20) -> tuple[Peer, Peer, Peer]:
+    """Stop one of three peers, and compact the logs of the others beyond its last entry.
+
+    It is the last in the result.
+    """
+    cluster.start()
+    advance(cluster, 3)
+    leader, other, behind = peers_of(cluster)
+    cluster.run_until(lambda: behind.running.last_applied == leader.running.last_applied)
+    cluster.crash(behind.id)
+    index = advance(cluster, count)
+    compact_all(cluster, leader, other, index=index - 5)
+    return leader, other, behind
+
+
+def check_same(cluster: VirtualCluster) -> None:
+    peers = list(cluster.peers.values())
+    cluster.run_until(lambda: len({peer.running.last_applied for peer in peers}) == 1, 10.0)
+    assert all(peer.applied == peers[0].applied for peer in peers)
+    assert [peer.failure for peer in peers] == [None] * len(peers)
+
+
+def chunks_to(cluster: VirtualCluster, peer_id: str) -> list[list[bytes]]:
+    types = (constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT)
+    return [frames for _, target, frames in cluster.sent if target == peer_id and frames[1] in types]
+
+
+def with_small_chunks(**settings: object) -> VirtualCluster:
+    """Return a cluster whose peers send snapshots in chunks of 64 bytes."""
+    cluster = VirtualCluster(3, peer_msg_data_size=64, **settings)
+    cluster.limits.append_size_max = 64
+    return cluster
+
+
+def test_a_peer_that_was_away_gets_the_snapshot_and_the_entries_behind_it() -> None:
+    cluster = with_small_chunks()
+    leader, _, behind = fallen_behind(cluster)
+    cluster.start(behind.id)
+    advance(cluster, 10)
+    check_same(cluster)
+    assert behind.log.snapshot.index == leader.log.snapshot.index
+    assert len(chunks_to(cluster, behind.id)) > 10
+    # The same holds after a restart.
+    cluster.crash(behind.id)
+    cluster.start(behind.id)
+    check_same(cluster)
+
+
+def test_a_peer_that_is_not_known_to_be_ours_gets_the_data_alone() -> None:
+    cluster = with_small_chunks()
+    cluster.foreign = {"1", "2", "3"}
+    leader, _, behind = fallen_behind(cluster)
+    cluster.start(behind.id)
+    check_same(cluster)
+    chunks = chunks_to(cluster, behind.id)
+    assert {frames[1] for frames in chunks} == {constants.INSTALL_SNAPSHOT}
+    data = b"".join(frames[9] for frames in chunks)
+    assert data == leader.log.snapshot.read(0, leader.log.snapshot.size) == behind.log.snapshot.read(0, 1 << 30)
+    # The snapshot had no request ids. So the peer refuses older requests, which could be repeated ones.
+    assert behind.log.requests_forgotten_until >= cluster.wall - 60
+
+
+def test_a_peer_that_is_removed_and_comes_back_before_its_snapshot_begins() -> None:
+    """The leader removes the peer and adds it again while it waits for the peer's Capabilities. Found by seed 294."""
+    cluster = VirtualCluster(3)
+    cluster.foreign = {"1", "2", "3"}
+    leader, other, behind = fallen_behind(cluster)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: leader.running._calls.peers[behind.id].snapshot_at < math.inf)
+    cluster.cut = {(leader.id, behind.id), (behind.id, leader.id)}
+    cluster.change([leader.id, other.id])
+    assert behind.id in leader.running.raft.leaving
+    cluster.change("123")
+    assert behind.id not in leader.running.raft.leaving
+    cluster.run(1.0)
+    cluster.heal()
+    check_same(cluster)
+
+
+@pytest.mark.parametrize("seconds", [0.3, 5.0])
+def test_what_has_come_without_an_answer_is_not_sent_again_for_ever(seconds: float) -> None:
+    """Even if the replies are lost for so long that the leader starts over. Found by seed 8091."""
+    timeouts = {"election_timeout_min": 10_000, "election_timeout_max": 20_000}
+    cluster = with_small_chunks(**timeouts)
+    leader, _, behind = fallen_behind(cluster)
+    cluster.start(behind.id)
+    calls = leader.running._calls
+
+    def has_come_in_part() -> bool:
+        receiver = calls.peers[behind.id]
+        return receiver.snapshot is not None and receiver.snapshot._acknowledged > 64 and len(receiver.outstanding) == 2
+
+    cluster.run_until(has_come_in_part)
+    cluster.cut = {(behind.id, leader.id)}
+    cluster.run(seconds)
+    cluster.heal()
+    check_same(cluster)
+
+
+def test_a_chunk_that_comes_twice_counts_once() -> None:
+    """See docs/faults.md, row 24."""
+    cluster = with_small_chunks()
+    _, _, behind = fallen_behind(cluster)
+    deliver = cluster.deliver
+    seen = []
+
+    def twice(source: str, target: str, frames: list[bytes]) -> None:
+        deliver(source, target, frames)
+        if frames[1] == constants.OWN_INSTALL_SNAPSHOT:
+            seen.append(frames)
+            deliver(source, target, frames)
+
+    cluster.deliver = twice  # type: ignore[method-assign]
+    cluster.start(behind.id)
+    check_same(cluster)
+    assert len(seen) > 10
+    # Repeat the last chunk long after the installation.
+    cluster.request(behind.id, b"\7\7\7", seen[-1][1:])
+    cluster.run(0.1)
+    check_same(cluster)
+
+
+def test_another_leader_begins_anew() -> None:
+    """The bytes of its snapshot may differ (docs/faults.md, row W5)."""
+    cluster = with_small_chunks()
+    leader, other, behind = fallen_behind(cluster, 60)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: len(chunks_to(cluster, behind.id)) > 5)
+    before = len(chunks_to(cluster, behind.id))
+    cluster.crash(leader.id)
+    cluster.run_until(lambda: other.role == "leader")
+    cluster.run_until(lambda: len(chunks_to(cluster, behind.id)) > before)
+
+    def request(frames: list[bytes]) -> list[object]:
+        own = frames[1] == constants.OWN_INSTALL_SNAPSHOT
+        return list((Protocols.OWN_INSTALL_SNAPSHOT if own else Protocols.INSTALL_SNAPSHOT).decode_request(frames[1:]))
+
+    first = request(chunks_to(cluster, behind.id)[before])
+    assert first[2:4] == [other.id, other.term]
+    assert first[6] == 0
+    cluster.start(leader.id)
+    advance(cluster, 3)
+    check_same(cluster)
+    # Our peers discard the chunks of another leader by themselves. So the leader always states the right total size.
+    sizes = {(frames[1], request(frames)[7]) for frames in chunks_to(cluster, behind.id)[before:]}
+    assert len(sizes) == len({message_type for message_type, _ in sizes})
+
+
+def test_an_older_snapshot_is_not_taken() -> None:
+    """If it is not above the commit index, the peer ignores it and answers that it is done (docs/faults.md, row W4)."""
+    cluster = VirtualCluster(3)
+    cluster.start()
+    advance(cluster, 10)
+    leader, one, _ = peers_of(cluster)
+    cluster.run_until(lambda: one.running.last_applied >= 10)
+    one.compact(8)
+    numbers = (leader.term, 5, leader.log.term_at(5), 0, 100)
+    request = Protocols.INSTALL_SNAPSHOT.encode_request(b"$", SECRET, leader.id, *numbers, b"x" * 50)
+    cluster.request(one.id, b"\7", request)
+    cluster.run(0.01)
+    (reply,) = cluster.client_replies[b"\7"]
+    assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (leader.term, None)
+    # Our leaders are told that the peer needs no more of it.
+    own = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
+        constants.OWN_INSTALL_SNAPSHOT, SECRET, leader.id, *numbers, b"x" * 50, 0
+    )
+    cluster.request(one.id, b"\10", own)
+    cluster.run(0.01)
+    (reply,) = cluster.client_replies[b"\10"]
+    assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (leader.term, 100)
+    assert (one.log.first_index, one.log.snapshot.index) == (9, 8)
+    advance(cluster, 3)
+    check_same(cluster)
+
+
+@pytest.mark.parametrize("term", [1, 2])
+def test_a_log_that_does_not_match_gives_way(term: int) -> None:
+    """The log has entries of another leader, also above the snapshot's index (docs/faults.md, row 23)."""
+    cluster = VirtualCluster(3)
+    cluster.peers["1"].set_log(*[1] * 3, *[3] * 30)
+    cluster.peers["2"].put_log(cluster.peers["1"].entries(), 3)
+    cluster.peers["3"].set_log(*[1] * 3, *[term] * 40, term=2)
+    cluster.start("1", "2")
+    leader = cluster.leader()
+    advance(cluster, 2)
+    compact_all(cluster, cluster.peers["1"], cluster.peers["2"], index=30)
+    cluster.start("3")
+    check_same(cluster)
+    three = cluster.peers["3"]
+    assert (three.log.snapshot.index, three.log.snapshot.term) == (30, 3)
+    assert three.running.raft.commit_index == leader.running.raft.commit_index
+
+
+def test_the_configuration_travels_with_the_snapshot() -> None:
+    """Without the configuration, a peer that missed a change would stand for election with its old quorum.
+
+    See docs/faults.md, rows 25 and W6.
+    """
+    cluster = VirtualCluster(3)
+    for peer_id in "45":
+        cluster.add(peer_id, "123")
+    cluster.start()
+    advance(cluster, 3)
+    leader = cluster.leader()
+    behind, other = (peer for peer in cluster.peers.values() if peer is not leader and peer.id in "123")
+    cluster.crash(behind.id)
+    cluster.change("12345")
+    index = advance(cluster, 10)
+    compact_all(cluster, leader, other, cluster.peers["4"], cluster.peers["5"], index=index)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: behind.log.snapshot.index == index)
+    assert behind.members == "12345"
+    # With the new configuration, these two are not a majority.
+    cluster.crash(behind.id)
+    cluster.start(behind.id)
+    cluster.partition([behind.id, other.id], [leader.id, "4", "5"])
+    cluster.run(5.0)
+    assert behind.members == "12345"
+    assert "leader" not in (behind.role, other.role)
+    cluster.heal()
+    cluster.commit(b"goes on")
+    check_same(cluster)
+
+
+def test_without_a_configuration_a_peer_stands_for_election_only_when_the_leader_confirms_its_own() -> None:
+    """The snapshots of zmq-raft's leaders have no configuration (docs/faults.md, row W6)."""
+    cluster = VirtualCluster(3)
+    cluster.foreign = {"1", "2", "3"}
+    leader, other, behind = fallen_behind(cluster)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: behind.log.snapshot.index > 0)
+    assert not behind.running.raft.is_configuration_known
+    cluster.crash(behind.id)
+    cluster.crash(leader.id, other.id)
+    cluster.start(behind.id)
+    cluster.run(5.0)
+    assert (behind.role, behind.members) == ("follower", "123")
+    cluster.start(leader.id, other.id)
+    cluster.run_until(lambda: behind.running.raft.is_configuration_known)
+    cluster.crash(leader.id)
+    cluster.commit(b"goes on")
+    cluster.start(leader.id)
+    check_same(cluster)
+
+
+def test_another_configuration_is_not_confirmed_but_one_in_the_log_counts() -> None:
+    cluster = VirtualCluster(3)
+    cluster.add("4", "123")
+    cluster.foreign = {"1", "2", "3", "4"}
+    cluster.start()
+    advance(cluster, 3)
+    leader = cluster.leader()
+    behind, other = (peer for peer in cluster.peers.values() if peer is not leader and peer.id in "123")
+    cluster.crash(behind.id)
+    cluster.change("1234")
+    index = advance(cluster, 3)
+    compact_all(cluster, leader, other, cluster.peers["4"], index=index)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: behind.log.snapshot.index == index)
+    cluster.run(5.0)
+    assert not behind.running.raft.is_configuration_known
+    cluster.change("123")
+    cluster.run_until(lambda: behind.running.raft.is_configuration_known)
+    assert behind.members == "123"
+
+
+def test_a_joint_configuration_is_not_confirmed() -> None:
+    """The configuration after it may have the same peers, so a list of peers confirms neither. Found by seed 17949."""
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader, one, _ = peers_of(cluster)
+    cluster.run(1.0)
+    raft = one.running.raft
+    peers, urls = raft.configuration.peers, raft.configuration.urls
+    joint = ClusterConfiguration(peers[:2]).joint_with(peers)
+    raft.configurations.append([(raft.log.last_index, joint)])
+    raft.is_configuration_known = False
+    assert raft.configuration.urls == urls
+    raft.configuration_confirmed(leader.id, urls)
+    assert not raft.is_configuration_known
+    raft.configurations.append([(raft.log.last_index + 1, joint.final)])
+    raft.configuration_confirmed(leader.id, urls)
+    assert raft.is_configuration_known
+
+
+def test_request_ids_travel_with_the_snapshot() -> None:
+    """A leader that has an update only in its snapshot must still recognize a repetition (docs/faults.md, row 42)."""
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader, other, behind = peers_of(cluster)
+    cluster.run_until(lambda: behind.running.raft.commit_index > 0)
+    cluster.crash(behind.id)
+    request_id = cluster.update(leader.id, b"once")
+    cluster.run_until(lambda: cluster.committed(request_id))
+    index = cluster.committed(request_id)
+    last = advance(cluster, 10)
+    compact_all(cluster, leader, other, index=last)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: behind.log.snapshot.index == last)
+    cluster.transfer(behind.id)
+    cluster.run_until(lambda: behind.role == "leader")
+    cluster.commit(b"its term")
+    cluster.client_replies.clear()
+    cluster.update(behind.id, b"once", request_id)
+    cluster.run_until(lambda: cluster.result(request_id))
+    assert cluster.committed(request_id) == index
+    assert [entry.data for entry in behind.applied].count(b"once") == 1
+
+
+def test_an_empty_snapshot() -> None:
+    cluster = VirtualCluster(2)
+    follower = cluster.peers["1"]
+    follower.set_log(1)
+    cluster.start("1")
+    request = Protocols.INSTALL_SNAPSHOT.encode_request(b"$", SECRET, "2", 1, 9, 1, 0, 0, b"")
+    cluster.request("1", b"\7", request)
+    cluster.run(0.01)
+    (reply,) = cluster.client_replies[b"\7"]
+    assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (1, None)
+    assert (follower.log.first_index, follower.log.last_index, follower.running.last_applied) == (10, 9, 9)
+
+
+@pytest.mark.parametrize(
+    "numbers",
+    [(1, 0, 1, 0, 10), (1, 9, 0, 0, 10), (1, 9, 2, 0, 10), (1, 9, 1, 8, 10), (2**53 - 1, 9, 1, 0, 10)],
+    ids=["index 0", "term 0", "term above the leader's", "beyond the end", "term too high"],
+)
+def test_an_impossible_chunk_is_dropped(numbers: tuple[int, int, int, int, int]) -> None:
+    term, index, index_term, offset, size = numbers
+    cluster = VirtualCluster(2)
+    cluster.start("1")
+    request = Protocols.INSTALL_SNAPSHOT.encode_request(
+        b"$", SECRET, "2", term, index, index_term, offset, size, b"xxx"
+    )
+    cluster.request("1", b"\7", request)
+    cluster.run(0.01)
+    assert b"\7" not in cluster.client_replies
+    assert cluster.peers["1"].running.dropped["malformed message"] == 1
+
+
+@pytest.mark.parametrize("context", [b"CONF", b"CONF\xff\xff\xff\xff", b"CONF\4\0\0\0\xc1\xc1\xc1\xc1"], ids=repr)
+def test_a_context_that_does_not_decode_is_dropped(context: bytes) -> None:
+    cluster = VirtualCluster(2)
+    cluster.start("1")
+    request = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
+        constants.OWN_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
+    )
+    cluster.request("1", b"\7", request)
+    cluster.run(0.01)
+    assert b"\7" not in cluster.client_replies
+    assert cluster.peers["1"].running.dropped["malformed message"] == 1
+    assert cluster.peers["1"].log.snapshot.index == 0
+
+
+def test_a_chunk_of_something_else_is_asked_for_from_the_start() -> None:
+    cluster = VirtualCluster(2)
+    cluster.start("1")
+
+    def send(message_id: bytes, offset: int, data: bytes, size: int = 10) -> tuple[object, ...]:
+        request = Protocols.INSTALL_SNAPSHOT.encode_request(b"$", SECRET, "2", 1, 9, 1, offset, size, data)
+        cluster.request("1", message_id, request)
+        cluster.run(0.01)
+        return Protocols.INSTALL_SNAPSHOT.decode_response(cluster.client_replies[message_id][-1])
+
+    assert send(b"\1", 4, b"4567") == (1, 0)
+    assert send(b"\2", 0, b"0123") == (1, None)
+    assert send(b"\3", 8, b"89") == (1, 4)
+    assert send(b"\4", 4, b"45", 11) == (1, 0)
+    assert send(b"\5", 0, b"0123456789") == (1, None)
+    assert cluster.peers["1"].log.snapshot.read(0, 100) == b"0123456789"
+
+
+def test_a_snapshot_with_a_configuration_that_has_no_room_for_the_peer_makes_it_a_client() -> None:
+    cluster = VirtualCluster(3)
+    cluster.start("1")
+    one = cluster.peers["1"]
+    peers = [["2", url_of("2")], ["3", url_of("3")]]
+    context = b"CONF" + (lambda data: len(data).to_bytes(4, "little") + data + bytes(-len(data) % 4))(
+        encode_json({"index": 5, "peers": peers})
+    )
+    request = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
+        constants.OWN_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
+    )
+    cluster.request("1", b"\7", request)
+    cluster.run(0.01)
+    assert (one.role, one.members) == ("client", "23")
+    entries = [LogEntry(10, 1, EntryType.STATE, new_request_id(cluster.wall), b"x")]
+    frames = EntryBatch.from_entries(entries).frames()
+    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "2", 1, 9, 1, 10)
+    cluster.request("1", b"\10", [*append, *frames])
+    cluster.run(0.01)
+    assert one.running.last_applied == 10
+
+
+class TestOutgoing:
+    """The leader's side, with replies that peers of zmq-raft have really given."""
+
+    def offsets(self, replies: list[int | None], *, is_own: bool = False) -> list[tuple[int, int, bytes]]:
+        """Return offset, size and data of each chunk, until the peer has everything or there are no more replies."""
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b"0123456789"), is_own=is_own)
+        protocol = Protocols.OWN_INSTALL_SNAPSHOT if is_own else Protocols.INSTALL_SNAPSHOT
+        sent = []
+        for reply in replies:
+            sent.append(protocol.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6:9])
+            if outgoing.answered(1, reply):
+                assert reply is replies[-1]
+                break
+        return sent
+
+    def test_without_an_offset_it_goes_on(self) -> None:
+        assert self.offsets([None] * 3) == [(0, 10, b"0123"), (4, 10, b"4567"), (8, 10, b"89")]
+
+    def test_with_an_offset_it_goes_back(self) -> None:
+        assert [chunk[0] for chunk in self.offsets([None, 4, None, 4, None, None])] == [0, 4, 4, 8, 4, 8]
+
+    def test_the_end_may_be_said_by_an_offset(self) -> None:
+        assert [chunk[0] for chunk in self.offsets([None, None, 10])] == [0, 4, 8]
+        assert [chunk[0] for chunk in self.offsets([10], is_own=True)] == [0]
+
+    def test_what_another_leader_has_sent_is_forgotten(self) -> None:
+        """A peer of zmq-raft may have 8 bytes from another leader, and keeps saying so when it gets offset 0.
+
+        See docs/faults.md, row W5.
+        """
+        sent = self.offsets([8, None, None, None, None])
+        assert sent == [(0, 10, b"0123"), (0, 11, b"0"), (0, 10, b"0123"), (4, 10, b"4567"), (8, 10, b"89")]
+
+    def own(self, count: int) -> OutgoingSnapshot:
+        """Return a snapshot of five chunks for one of our peers, with ``count`` of them in flight."""
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, bytes(20)), is_own=True)
+        for _ in range(count):
+            outgoing.next_chunk(4, SECRET, "2", 1)
+        return outgoing
+
+    def next_offset(self, outgoing: OutgoingSnapshot) -> int:
+        return int(Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6])
+
+    def test_two_may_be_under_way(self) -> None:
+        outgoing = self.own(2)
+        assert not outgoing.answered(1, 4)
+        assert self.next_offset(outgoing) == 8
+        assert not outgoing.answered(2, 12)
+        assert not outgoing.is_under_way
+        assert self.next_offset(outgoing) == 12
+
+    def test_a_lost_one_takes_those_behind_it_along(self) -> None:
+        """The reply to the second chunk says that the peer has nothing of the first."""
+        outgoing = self.own(2)
+        assert not outgoing.answered(2, 0)
+        assert self.next_offset(outgoing) == 0
+        outgoing = self.own(3)
+        assert not outgoing.answered(1, 4)
+        assert not outgoing.answered(1, 4)
+        assert not outgoing.is_under_way
+        assert self.next_offset(outgoing) == 4
+
+    def test_what_is_given_up_begins_behind_what_was_acknowledged(self) -> None:
+        outgoing = self.own(3)
+        outgoing.answered(1, None)
+        outgoing.lost()
+        assert self.next_offset(outgoing) == 4
+
+    def test_no_more_are_answered_than_are_under_way(self) -> None:
+        for count in (0, 3):
+            with pytest.raises(InvariantError, match="only 2 were outstanding"):
+                self.own(2).answered(count, 8)
+
+    def test_a_repeated_one_may_be_answered_from_further_on(self) -> None:
+        outgoing = self.own(2)
+        assert not outgoing.answered(1, 8)
+        assert outgoing.is_under_way
+        assert self.next_offset(outgoing) == 8
+
+    def test_what_was_given_up_may_have_come(self) -> None:
+        """Only the replies were lost, so the peer has more than the leader has in flight."""
+        outgoing = self.own(3)
+        outgoing.lost()
+        assert self.next_offset(outgoing) == 0
+        assert not outgoing.answered(1, 12)
+        assert not outgoing.is_under_way
+        assert self.next_offset(outgoing) == 12
+
+    def test_what_did_not_come_from_here_is_forgotten(self) -> None:
+        """The peer has 12 bytes, but this leader has sent only 8, so the others come from somewhere else."""
+        outgoing = self.own(2)
+        assert not outgoing.answered(1, 12)
+        request = Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
+        assert request[6:9] == (0, 21, bytes(1))
+        assert not outgoing.answered(1, 1)
+        request = Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
+        assert request[6:9] == (0, 20, bytes(4))
+
+    def test_there_is_no_more_when_all_was_sent(self) -> None:
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b""), is_own=False)
+        assert outgoing.has_more
+        outgoing.next_chunk(4, SECRET, "2", 1)
+        assert not outgoing.has_more
+        assert outgoing.answered(1, None)

@@ -1,0 +1,633 @@
+"""Membership changes by joint consensus, in virtual time (section 6 of the paper).
+
+See docs/faults.md, "Membership".
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from support.invariants import Invariants
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
+from zmqraft.constants import ABSENT, OWN_INSTALL_SNAPSHOT
+from zmqraft.core.raft import Raft
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
+from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
+
+
+def started(size: int = 3, new: str = "", **settings: object) -> VirtualCluster:
+    """Return a running cluster with a leader, and with ``new`` peers that run but are not members."""
+    cluster = VirtualCluster(size, **settings)  # type: ignore[arg-type]
+    members = list(cluster.ids)
+    for peer_id in new:
+        cluster.add(peer_id, members)
+    cluster.start()
+    cluster.leader()
+    return cluster
+
+
+def others(cluster: VirtualCluster, peer: Peer) -> list[Peer]:
+    return [each for each in cluster.peers.values() if each is not peer]
+
+
+def connection_to(peer: Peer) -> bytes:
+    """Return the routing id with which another zmqraft peer of the cluster connects to this one."""
+    return routing_id(bytes(NONCE_SIZE), peer.id, peer.cluster.cluster_id)
+
+
+def check_same(cluster: VirtualCluster, ids: str) -> None:
+    """Check that these peers are the members and have applied the same entries."""
+    peers = [cluster.peers[peer_id] for peer_id in ids]
+    last = cluster.commit(b"the last")
+    cluster.run_until(lambda: all(peer.running.last_applied >= last for peer in peers))
+    cluster.run_until(lambda: len({peer.running.last_applied for peer in peers}) == 1)
+    assert [peer.members for peer in peers] == [ids] * len(ids)
+    assert all(peer.applied == peers[0].applied for peer in peers)
+    assert [peer.failure for peer in cluster.peers.values()] == [None] * len(cluster.peers)
+
+
+@pytest.mark.parametrize(
+    ("new", "ids"),
+    [("4", "1234"), ("45", "12345"), ("", "12"), ("", "1"), ("456", "456"), ("45", "145"), ("45", "1245")],
+    ids=["add one", "add two", "remove one", "remove two", "replace all", "add two, remove two", "add two, remove one"],
+)
+def test_a_change(new: str, ids: str) -> None:
+    cluster = started(3, new)
+    before = cluster.commit(b"before")
+    index = cluster.change(ids)
+    assert index > before
+    assert cluster.commit(b"after") > index
+    check_same(cluster, ids)
+    leader = cluster.leader()
+    assert [entry.data for entry in leader.applied if entry.is_state] == [b"before", b"after", b"the last"]
+    # The log has two configurations: the joint one, then the new one.
+    assert next(entry.index for entry in leader.applied if entry.is_config) == index
+    assert len([entry for entry in leader.applied if entry.is_config]) == 2
+    for peer_id in set(cluster.ids) - set(ids):
+        assert cluster.peers[peer_id].role == "client"
+
+
+def test_a_second_change_waits_for_the_first() -> None:
+    cluster = started(3, "4567")
+    cluster.crash("4", "5", "6", "7")
+    leader = cluster.leader()
+    first = cluster.ask_change(leader.id, "1234567")
+    cluster.run(0.1)
+    second = cluster.ask_change(leader.id, "12")
+    cluster.run(0.01)
+    assert cluster.change_result(second) == (3, ABSENT)
+    cluster.start("4", "5", "6", "7")
+    cluster.run_until(lambda: cluster.changed(first))
+    assert cluster.change("12") > 0
+    check_same(cluster, "12")
+
+
+def test_the_clients_of_a_leader_that_is_removed_are_sent_to_the_next(caplog: pytest.LogCaptureFixture) -> None:
+    """Nobody tells the old leader who leads now, so it asks. It tells no client that there is no leader."""
+    cluster = started(3)
+    leader = cluster.leader()
+    cluster.run(0.5)
+    cluster.ask_change(leader.id, [peer.id for peer in others(cluster, leader)])
+    updates: list[bytes] = []
+
+    def update() -> bool:
+        updates.append(cluster.update(leader.id, b"%d" % len(updates)))
+        return leader.role == "client" and not leader.running.is_making_way
+
+    while not update():
+        cluster.run(0.002)
+    new = cluster.leader()
+    assert new is not leader
+    assert [text for text in caplog.messages if "was removed from the cluster: stop it" in text] == [
+        f"{leader.id}: this peer was removed from the cluster: stop it, or add it again"
+    ]
+    replies = [cluster.result(request_id) for request_id in updates]
+    assert (False, new.id) in replies
+    assert not [reply for reply in replies if reply is not None and not reply[0] and reply != (False, new.id)]
+    # Later clients are told as well.
+    request = Protocols.REQUEST_CONFIG.encode_request(b"^", SECRET)
+    cluster.request(leader.id, b"\7", request)
+    cluster.run(0.01)
+    is_leader, leader_id, _ = Protocols.REQUEST_CONFIG.decode_response(cluster.client_replies[b"\7"][-1])
+    assert (is_leader, leader_id) == (False, new.id)
+
+
+def test_a_removed_peer_that_never_heard_of_it_disturbs_nobody() -> None:
+    """The removed peer still has the old list of members, so it keeps asking for votes (docs/faults.md, row 35)."""
+    cluster = started(4)
+    cluster.leader()
+    gone = next(peer for peer in cluster.peers.values() if peer.role == "follower")
+    rest = "".join(peer.id for peer in others(cluster, gone))
+    cluster.partition(rest)
+    cluster.change(rest)
+    cluster.run(5.0)
+    cluster.heal()
+    leader = cluster.leader()
+    term = leader.term
+    for _ in range(20):
+        cluster.commit(b"undisturbed")
+        cluster.run(0.5)
+    assert (leader.role, leader.term) == ("leader", term)
+
+
+def test_a_removed_peer_that_is_not_there_is_not_waited_for() -> None:
+    cluster = started(3)
+    leader = cluster.leader()
+    gone, rest = others(cluster, leader)
+    cluster.crash(gone.id)
+    cluster.change([leader.id, rest.id])
+    assert list(leader.running.raft.leaving) == [gone.id]
+    cluster.run_until(lambda: not leader.running.raft.leaving, 10.0)
+    assert set(leader.running.link_urls) == {rest.id}
+
+
+def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages in flight to the removed peer no longer count, so the leader does not wait for their replies.
+
+    Found by seed 7622.
+    """
+    cluster = started(3)
+    leader = cluster.leader()
+    gone, rest = others(cluster, leader)
+    cluster.crash(gone.id)
+    cluster.change([leader.id, rest.id])
+    cluster.run_until(lambda: leader.running._calls.peers[gone.id].outstanding)
+    leader.running.raft._leaving_until = cluster.now
+    monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
+    cluster.ask_change(leader.id, "123", new_request_id(cluster.wall))
+    cluster.run(1.0)
+    assert gone.id in leader.members
+    cluster.start(gone.id)
+    check_same(cluster, "123")
+
+
+def test_the_same_request_again_is_the_same_change() -> None:
+    cluster = started(3, "4")
+    leader = cluster.leader()
+    request_id = cluster.ask_change(leader.id, "1234")
+    cluster.run_until(lambda: cluster.changed(request_id))
+    index = cluster.changed(request_id)
+    cluster.client_replies.clear()
+    cluster.ask_change(cluster.leader().id, "1234", request_id)
+    cluster.run(0.01)
+    assert [reply[0] for reply in cluster.client_replies[request_id]] == [b"\1"]
+    assert cluster.changed(request_id) == index
+    assert len([entry for entry in cluster.leader().applied if entry.is_config]) == 2
+
+
+def test_who_waits_for_a_change_is_told_that_it_goes_on() -> None:
+    cluster = started(2, "34")
+    cluster.crash("3", "4")
+    request_id = cluster.ask_change(cluster.leader().id, "1234")
+    cluster.run(0.25)
+    assert cluster.client_replies[request_id] == [[b"\1"], [b"\1"]]
+    # Without a majority, the leader soon steps down.
+    cluster.partition()
+    cluster.run(1.0)
+    assert cluster.client_replies[request_id][-1] == [b"\0", b"\xc0"]
+
+
+def test_updates_that_were_collected_keep_their_indexes() -> None:
+    """The updates already have indexes, so the configuration is appended after them."""
+    cluster = started(3, "4")
+    leader = cluster.leader()
+    for other in others(cluster, leader):
+        cluster.cut |= {(leader.id, other.id), (other.id, leader.id)}
+    updates = [cluster.update(leader.id, b"%d" % number) for number in range(20)]
+    cluster.run(0.05)
+    more = [cluster.update(leader.id, b"more %d" % number) for number in range(20)]
+    request_id = cluster.ask_change(leader.id, "1234")
+    cluster.run(0.05)
+    cluster.heal()
+    cluster.run_until(lambda: cluster.changed(request_id))
+    cluster.run_until(lambda: all(cluster.committed(each) is not None for each in [*updates, *more]))
+    by_index = {entry.index: entry for entry in cluster.leader().applied}
+    assert [by_index[cluster.committed(each) or 0].request_id for each in [*updates, *more]] == [*updates, *more]
+
+
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        ("x", ("TypeError", "peers must be an array")),
+        ([], ("AssertionError", "at least one peer must be defined in a cluster")),
+        ([["1", "tcp://127.0.0.1:8000"], ["1", "tcp://127.0.0.1:9"]], ("AssertionError", "peer id must be unique")),
+        ([["1", "tcp://127.0.0.1:8000"], ["9", "tcp://127.0.0.1:8000"]], ("AssertionError", "peer url must be unique")),
+        ([["1", "tcp://127.0.0.1:8000"], ["", "tcp://127.0.0.1:9"]], ("AssertionError", "peer id must be")),
+        ([["1", "tcp://127.0.0.1:9"]], ("AssertionError", "new peers must be consistent with current configuration")),
+        ([["9", "tcp://127.0.0.1:8000"]], ("AssertionError", "new peers must be consistent")),
+        ([["1", "nonsense"]], ("AssertionError", "peer url")),
+        ([["9", "udp://127.0.0.1:9"]], ("AssertionError", "peer url protocol must be tcp:")),
+        ([["9", "tcp://0.0.0.0:9"]], ("AssertionError", "peer url protocol must be tcp:")),
+        ([["9", "tcp://127.0.0.1"]], ("AssertionError", "peer url must be tcp://address:port")),
+        ([["9", "tcp://127.0.0.1:0"]], ("AssertionError", "peer url protocol must be tcp:")),
+        ([["9", "tcp://127.0.0.1:70000"]], ("AssertionError", "peer url protocol must be tcp:")),
+        ([["9", "tcp://127.0.0.1:9/x"]], ("AssertionError", "peer url protocol must be tcp:")),
+        ([["9"]], ("TypeError", "a peer must be an array")),
+        ([7], ("TypeError", "a peer must be an array")),
+        ([[7, "tcp://127.0.0.1:9"]], ("TypeError", "a peer must be an array")),
+        (
+            [["1", "tcp://127.0.0.1:8000"], ["2", "tcp://127.0.0.1:8001"], ["3", "tcp://127.0.0.1:8002"]],
+            ("Error", "no change in cluster membership"),
+        ),
+    ],
+    ids=str,
+)
+def test_a_bad_configuration_is_refused(value: object, error: tuple[str, str]) -> None:
+    cluster = started(3)
+    leader = cluster.leader()
+    request_id = new_request_id(cluster.wall)
+    cluster.request(leader.id, request_id, Protocols.CONFIG_UPDATE.encode_request(b"&", SECRET, value))
+    cluster.run(0.01)
+    status, found = cluster.change_result(request_id) or (None, None)
+    assert (status, isinstance(found, dict)) == (2, True)
+    assert isinstance(found, dict)
+    assert (found["name"], found["message"][: len(error[1])]) == error
+    assert leader.members == "123"
+    assert not leader.running.raft.is_changing
+
+
+def test_a_request_that_is_too_old_is_refused() -> None:
+    cluster = started(3, "4")
+    request_id = cluster.ask_change(cluster.leader().id, "1234", new_request_id(cluster.wall - 9 * 3600))
+    cluster.run(0.01)
+    assert cluster.change_result(request_id) == (4, ABSENT)
+
+
+def test_a_follower_names_the_leader() -> None:
+    cluster = started(3)
+    leader = cluster.leader()
+    request_id = cluster.ask_change(others(cluster, leader)[0].id, "12")
+    cluster.run(0.01)
+    assert cluster.change_result(request_id) == (0, leader.id)
+
+
+class TestJoining:
+    """A peer that is not a member reads the snapshot and the log as a client does (docs/protocol.md, "Joining")."""
+
+    def test_it_reads_what_is_committed_and_goes_on(self) -> None:
+        cluster = started(3, "4")
+        for number in range(10):
+            cluster.commit(b"%d" % number)
+        four = cluster.peers["4"]
+        cluster.run_until(lambda: four.applied == cluster.leader().applied)
+        last = cluster.commit(b"later")
+        cluster.run_until(lambda: four.running.last_applied == last)
+        assert four.role == "client"
+        progress = four.running.catch_up_progress
+        assert progress is not None
+        assert (progress.index, progress.snapshot) == (last, None)
+        cluster.run_until(lambda: str(four.running.catch_up_progress) == f"entry {last} (100 %)")
+        cluster.change("1234")
+        cluster.run_until(lambda: four.role == "follower")
+        assert four.running.catch_up_progress is None
+
+    @pytest.mark.parametrize("foreign", [False, True])
+    def test_it_reads_a_snapshot_first(self, foreign: bool) -> None:
+        """A new peer uses RequestEntries, which peers of zmq-raft also answer."""
+        cluster = VirtualCluster(3, peer_msg_data_size=64)
+        cluster.add("4", "123")
+        if foreign:
+            cluster.foreign = {"1", "2", "3", "4"}
+        cluster.start("1", "2", "3")
+        last = max(cluster.commit(b"update %d" % number) for number in range(50))
+        members = [cluster.peers[each] for each in "123"]
+        cluster.run_until(lambda: all(peer.running.last_applied == last for peer in members))
+        for peer in members:
+            peer.compact(last - 10)
+        cluster.start("4")
+        four = cluster.peers["4"]
+        seen = set()
+        cluster.run_until(lambda: seen.add(str(four.running.catch_up_progress)) or four.running.last_applied == last)
+        assert any(each.startswith("a snapshot, ") for each in seen)
+        assert four.applied == cluster.leader().applied
+        assert four.log.snapshot.index == last - 10
+        # The snapshots of zmq-raft contain no configuration.
+        assert (four.log.snapshot.context.peers is None) is foreign
+        cluster.change("1234")
+        cluster.commit(b"after")
+        check_same(cluster, "1234")
+
+    def test_another_snapshot_begins_anew(self) -> None:
+        """The new peer has half of a snapshot when its connection breaks. Meanwhile, the leader takes a newer one."""
+        cluster = VirtualCluster(1, peer_msg_data_size=64)
+        cluster.add("4", "1")
+        cluster.start("1")
+        one, four = cluster.peers["1"], cluster.peers["4"]
+        last = max(cluster.commit(b"update %d" % number) for number in range(50))
+        one.compact(last)
+        cluster.start("4")
+        cluster.run_until(lambda: four.running._catching_up._incoming.offset > 500)
+        cluster.cut = {("1", "4"), ("4", "1")}
+        cluster.run(0.1)
+        last = max(cluster.commit(b"more %d" % number) for number in range(50))
+        one.compact(last)
+        cluster.run(5.0)
+        cluster.heal()
+        cluster.run_until(lambda: four.running.last_applied == last)
+        assert four.applied == one.applied
+
+    def test_it_goes_on_where_it_was(self) -> None:
+        """A new peer continues after the leader is lost, after its connections break, and after its own crash."""
+        cluster = VirtualCluster(3, peer_msg_data_size=64)
+        cluster.add("4", "123")
+        cluster.start("1", "2", "3")
+        last = max(cluster.commit(b"update %d" % number) for number in range(100))
+        cluster.start("4")
+        four = cluster.peers["4"]
+        cluster.run_until(lambda: four.log.last_index > 20)
+        leader = cluster.leader()
+        cluster.cut = {(leader.id, "4"), ("4", leader.id)}
+        cluster.run(3.0)
+        had = four.log.last_index
+        assert had < last
+        cluster.crash("4", leader.id)
+        assert four.log.last_index >= 20
+        cluster.heal()
+        cluster.start("4")
+        cluster.run_until(lambda: four.running.last_applied >= last)
+        cluster.start(leader.id)
+        cluster.change("1234")
+        check_same(cluster, "1234")
+
+    def test_it_learns_of_peers_that_came_after_its_configuration_file(self) -> None:
+        cluster = started(3, "45")
+        cluster.change("12345")
+        cluster.change("145")
+        cluster.commit(b"new members")
+        late = cluster.add("6", "123")
+        cluster.start("6")
+        cluster.run_until(lambda: late.members == "145")
+        cluster.change("1456")
+        check_same(cluster, "1456")
+
+    def test_uncommitted_entries_of_a_former_member_give_way(self) -> None:
+        """A leader is cut off with new entries. It is removed before it comes back as a client."""
+        cluster = started(4)
+        gone = cluster.leader()
+        rest = "".join(peer.id for peer in others(cluster, gone))
+        cluster.partition()
+        for _ in range(3):
+            cluster.update(gone.id, b"x")
+        cluster.run_until(lambda: gone.log.last_index == 4)
+        had = gone.entries()
+        cluster.crash(gone.id)
+        cluster.heal()
+        cluster.change(rest)
+        for number in range(5):
+            cluster.commit(b"%d" % number)
+        gone.configured = list(rest)
+        gone.persistence.update_peers([(each, url_of(each)) for each in rest], None, None)
+        cluster.start(gone.id)
+        assert gone.role == "client"
+        cluster.run_until(lambda: gone.applied == cluster.leader().applied)
+        assert gone.entries()[0] == had[0]
+        assert gone.entries()[1] != had[1]
+
+    def test_what_does_not_follow_is_not_taken(self) -> None:
+        cluster = VirtualCluster(3)
+        cluster.add("4", "123")
+        cluster.start("4")
+        four = cluster.peers["4"]
+        entries = [LogEntry(index, 2, EntryType.STATE, new_request_id(), b"x") for index in (5, 6)]
+        four.running.raft.step_committed_entries(EntryBatch.from_entries(entries), [], cluster.now)
+        cluster.run(0.01)
+        assert (four.log.last_index, four.term) == (0, 0)
+
+    def test_a_member_takes_nothing_this_way(self) -> None:
+        cluster = VirtualCluster(3)
+        cluster.start("1")
+        one = cluster.peers["1"]
+        entries = [LogEntry(index, 2, EntryType.STATE, new_request_id(), b"x") for index in (1, 2)]
+        one.running.raft.step_committed_entries(EntryBatch.from_entries(entries), [], cluster.now)
+        cluster.run(0.01)
+        assert (one.log.last_index, one.term) == (0, 0)
+
+
+class TestStrangers:
+    """A member has missed the configuration that made another peer a member (docs/faults.md, row 33)."""
+
+    def cut_off(self) -> tuple[VirtualCluster, Peer, Peer, list[Peer]]:
+        """Cut off one of peers 1 to 3 while peer 4 replaces another one.
+
+        Return the cluster, the peer that was cut off, peer 4, and the others.
+        """
+        cluster = started(3, "4")
+        leader = cluster.leader()
+        lonely = others(cluster, leader)[0]
+        keep = [leader.id, next(peer.id for peer in others(cluster, leader) if peer.id not in (lonely.id, "4"))]
+        cluster.partition([*keep, "4"], [lonely.id])
+        cluster.change(sorted([leader.id, lonely.id, "4"]))
+        cluster.run(1.0)
+        return cluster, lonely, cluster.peers["4"], [cluster.peers[each] for each in keep]
+
+    def test_one_is_elected_although_another_stands_before_it_each_time(self) -> None:
+        """A peer that has missed the change asks the old members for votes.
+
+        It does not need the vote of the new member, which needs its vote. Found by seed 14999.
+        """
+        cluster = started(3, "45")
+        leader = cluster.leader()
+        lonely = others(cluster, leader)[0]
+        cluster.partition([lonely.id], [each for each in cluster.ids if each != lonely.id])
+        cluster.change([lonely.id, "4", "5"])
+        cluster.run(1.0)
+        cluster.crash(leader.id, cluster.leader().id)
+        new = next(cluster.peers[peer_id] for peer_id in "45" if cluster.peers[peer_id].engine is not None)
+        cluster.heal()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(
+                Raft, "_draw_timeout", lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == lonely.id else 0.3)
+            )
+            cluster.run_until(lambda: new.role == "leader", 6.0)
+        cluster.run_until(lambda: lonely.members == f"{lonely.id}45")
+
+    def test_an_unknown_sender_needs_the_routing_id_of_a_peer(self) -> None:
+        """See docs/protocol.md, "Elections and commits", 1."""
+        cluster, lonely, four, rest = self.cut_off()
+        cluster.crash("4", *(peer.id for peer in rest))
+        last = four.log.last_index
+        vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "4", 50, last, four.log.last_term)
+        cluster.request(lonely.id, b"\7", vote)
+        append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "4", 50, 0, 0, 0)
+        cluster.request(lonely.id, b"\10", append)
+        cluster.run(0.01)
+        assert cluster.client_replies.keys().isdisjoint([b"\7", b"\10"])
+        cluster.request(lonely.id, b"\7", vote, connection_to(lonely))
+        cluster.run(0.01)
+        (reply,) = cluster.client_replies[b"\7"]
+        assert Protocols.REQUEST_VOTE.decode_response(reply) == (50, True)
+
+    def test_nobody_is_listened_to_while_a_leader_is_there(self) -> None:
+        cluster = started(3)
+        leader = cluster.leader()
+        follower, _ = others(cluster, leader)
+        cluster.commit(b"x")
+        vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "9", 50, 99, 50)
+        cluster.request(follower.id, b"\7", vote, connection_to(follower))
+        append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, 0, 0, 0)
+        cluster.request(follower.id, b"\10", append, connection_to(follower))
+        cluster.run(0.5)
+        (reply,) = cluster.client_replies[b"\7"]
+        assert Protocols.REQUEST_VOTE.decode_response(reply) == (1, False)
+        assert b"\10" not in cluster.client_replies
+        assert leader.role == "leader"
+
+    def test_one_that_contradicts_what_is_committed_is_ignored(self) -> None:
+        """The same message from a member would stop the peer."""
+        cluster = VirtualCluster(3)
+        one = cluster.peers["1"]
+        one.set_log(1, 1, 1)
+        one.applied = one.entries()
+        cluster.start("1")
+        entry = LogEntry(2, 50, EntryType.STATE, new_request_id(), b"x").to_bytes()
+        for prev in ((2, 7), (1, 1)):
+            append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, *prev, 3, [entry])
+            cluster.request("1", b"\7", append, connection_to(one))
+            cluster.run(0.01)
+        assert b"\7" not in cluster.client_replies
+        assert (one.failure, one.terms(), one.term) == (None, [1, 1, 1], 1)
+
+
+@pytest.mark.parametrize("ids", ["1234", "12", "124", "3456"])
+def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
+    """The peer that gets the snapshot stays a member, is removed, or is the only one that stays."""
+    cluster = VirtualCluster(3, peer_msg_data_size=64)
+    for peer_id in "456":
+        cluster.add(peer_id, "123")
+    cluster.limits.append_size_max = 64
+    cluster.start()
+    cluster.commit(b"before")
+    cluster.crash("3")
+    last = max(cluster.commit(b"update %d" % number) for number in range(50))
+    rest = [peer for peer in cluster.peers.values() if peer.id != "3"]
+    cluster.run_until(lambda: all(peer.running.last_applied >= last for peer in rest))
+    for peer in rest:
+        peer.compact(last)
+    cluster.start("3")
+    three = cluster.peers["3"]
+    cluster.run_until(
+        lambda: sum(to == "3" and frames[1] == OWN_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5
+    )
+    assert three.log.snapshot.index == 0
+    cluster.change(ids)
+    cluster.commit(b"after")
+    check_same(cluster, ids)
+    if "3" in ids:
+        assert three.log.snapshot.index >= last
+    else:
+        cluster.run_until(lambda: three.role == "client")
+
+
+def test_a_snapshot_has_the_configuration_at_its_index() -> None:
+    """A later configuration may still be truncated (docs/faults.md, row 26)."""
+    cluster = started(3)
+    leader = cluster.leader()
+    index = cluster.commit(b"before")
+    rest = [peer.id for peer in others(cluster, leader)]
+    cluster.partition([leader.id], rest)
+    cluster.ask_change(leader.id, [leader.id, rest[0]])
+    cluster.run(0.05)
+    assert " " in leader.members
+    leader.compact(index)
+    assert leader.log.snapshot.context.peers == [(each, url_of(each)) for each in "123"]
+    cluster.crash(leader.id)
+    cluster.start(leader.id)
+    cluster.heal()
+    check_same(cluster, "123")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_leader_whose_removal_only_it_has_stands_for_election_again(seed: int) -> None:
+    """The other peer needs its vote, but its log is shorter (thesis 4.2.2)."""
+    cluster = VirtualCluster(2, seed)
+    cluster.start()
+    cluster.commit(b"before")
+    leader = cluster.leader()
+    (other,) = others(cluster, leader)
+    cluster.ask_change(leader.id, [other.id])
+    cluster.run_until(lambda: leader.members == other.id)
+    # Only the leader has the final configuration on its disk.
+    cluster.cut = {(leader.id, other.id), (other.id, leader.id)}
+    cluster.run(0.05)
+    assert other.members == f"12 {other.id}"
+    cluster.crash(leader.id)
+    cluster.heal()
+    cluster.start(leader.id)
+    assert leader.members == other.id
+    cluster.run_until(lambda: other.members == other.id)
+    cluster.run_until(lambda: (leader.role, other.role) == ("client", "leader"))
+    cluster.commit(b"after")
+    cluster.run(5.0)
+    assert (leader.role, other.role) == ("client", "leader")
+
+
+def test_a_peer_whose_removal_is_committed_does_not_stand_again() -> None:
+    """After a restart, it no longer knows that the entry is committed. The other peers tell it."""
+    cluster = started(3)
+    gone = others(cluster, cluster.leader())[0]
+    cluster.change([peer.id for peer in cluster.peers.values() if peer is not gone])
+    cluster.run_until(lambda: gone.role == "client")
+    cluster.crash(gone.id)
+    cluster.start(gone.id)
+    leader = cluster.leader()
+    term = leader.term
+    cluster.run(10.0)
+    assert (gone.role, leader.role, leader.term) == ("client", "leader", term)
+    assert gone.term <= term
+
+
+class TestComingBack:
+    """A removed id comes back with an empty disk (docs/faults.md, row 36).
+
+    It counts as a new peer once all other peers know of its removal. It must not start before that. A peer that is
+    behind would count its vote as that of the old member, and could win without entries that were committed since.
+    """
+
+    @pytest.mark.parametrize("seed", range(20))
+    def test_at_random(self, seed: int) -> None:
+        """Remove and add peers again and again, with partitions at the same time."""
+        random = Random(seed)
+        cluster = VirtualCluster(random.choice((3, 4, 5)), seed)
+        everybody = list(cluster.ids)
+        for peer in cluster.peers.values():
+            peer.configured = everybody
+        invariants = Invariants(cluster)
+        cluster.on_event = invariants.check
+        cluster.start()
+        for _ in range(8):
+            cluster.heal()
+            cluster.commit(b"before")
+            gone = cluster.peers[random.choice(everybody)]
+            if random.random() < 0.5:
+                cluster.crash(gone.id)
+            cluster.change([each for each in everybody if each != gone.id])
+            cluster.run(random.choice((0.0, 0.01, 1.0, 5.0)))
+            if gone.engine is not None:
+                cluster.crash(gone.id)
+            leader = cluster.leader()
+            members = [each for each in cluster.peers.values() if each is not gone]
+            known = leader.running.raft.configurations.current_index
+            cluster.run_until(lambda: all(each.log.last_index >= known for each in members))  # noqa: B023
+            gone.wipe()
+            invariants.forget(gone.id)
+            cluster.start(gone.id)
+            cluster.run(random.choice((0.0, 0.3, 1.0)))
+            cluster.ask_change(cluster.leader().id, everybody)
+            for _ in range(4):
+                group = random.sample(everybody, random.randint(1, len(everybody) - 1))
+                cluster.partition(group, [each for each in everybody if each not in group])
+                for leader in cluster.leaders:
+                    cluster.update(leader.id, b"update")
+                cluster.run(random.choice((0.01, 0.3, 1.0)))
+            cluster.heal()
+            # Until it is admitted, it counts as a failed peer, and a change may be waiting for it.
+            cluster.run_until(lambda: gone.running.raft.is_admitted)  # noqa: B023
+            cluster.run(1.0)
+            cluster.run_until(lambda: not cluster.leader().running.raft.is_changing)
+            if cluster.leader().members != "".join(everybody):
+                cluster.change(everybody)
+        cluster.heal()
+        check_same(cluster, "".join(everybody))
+        invariants.check_end()

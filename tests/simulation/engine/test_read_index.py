@@ -1,0 +1,161 @@
+"""Linearizable reads in virtual time (docs/faults.md, rows 38 to 41)."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from zmqraft.constants import READ_INDEX
+from zmqraft.protocol import ABSENT, Protocols
+from zmqraft.server.engine.clients import requests as client_requests
+
+
+class Reads:
+    """A cluster, with methods that send it reads."""
+
+    def __init__(self, size: int = 3, **settings: object) -> None:
+        self.cluster = VirtualCluster(size, delay=0.01, **settings)
+        self.cluster.start()
+        self.leader = self.cluster.leader()
+        self.cluster.commit(b"first")
+        self.cluster.run(1.0)
+        self.count = 0
+
+    def ask(self, peer: Peer | None = None, client: bytes = b"client") -> bytes:
+        self.count += 1
+        message_id = b"read %d" % self.count
+        frames = Protocols.READ_INDEX.encode_request(READ_INDEX, SECRET)
+        self.cluster.request((peer or self.leader).id, message_id, frames, client)
+        return message_id
+
+    def answer(self, message_id: bytes) -> tuple[int | None, object] | None:
+        replies = self.cluster.client_replies.get(message_id, [])
+        assert len(replies) <= 1
+        return Protocols.READ_INDEX.decode_response(replies[0]) if replies else None  # type: ignore[return-value]
+
+    def others(self) -> list[Peer]:
+        return [peer for peer in self.cluster.peers.values() if peer is not self.leader]
+
+    def isolate(self) -> None:
+        self.cluster.partition([self.leader.id], [peer.id for peer in self.others()])
+
+
+def test_a_read_costs_one_round_and_no_heartbeat_interval(sync_s: float | None) -> None:
+    reads = Reads()
+    message_id = reads.ask()
+    reads.cluster.run(2 * reads.cluster.delay - 0.001)
+    assert reads.answer(message_id) is None
+    reads.cluster.run(0.002)
+    assert reads.answer(message_id) == (reads.leader.running.raft.commit_index, ABSENT)
+
+
+def test_many_reads_share_a_round() -> None:
+    reads = Reads()
+    del reads.cluster.sent[:]
+    ids = [reads.ask() for _ in range(1000)]
+    reads.cluster.run(2 * reads.cluster.delay + 0.001)
+    assert all(reads.answer(message_id) for message_id in ids)
+    appends = [frames for source, _, frames in reads.cluster.sent if frames[1] == b"+" and source == reads.leader.id]
+    assert len(appends) == 2
+
+
+def test_a_client_cannot_use_all_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
+    monkeypatch.setattr(client_requests, "_READS_MAX", 16)
+    reads = Reads()
+    dropped = reads.leader.running.dropped
+    for times in (1, 2):  # What was answered no longer counts.
+        greedy = [reads.ask() for _ in range(14)]
+        others = [reads.ask(client=client) for client in (b"1", b"1", b"2", b"2", b"3", b"3", b"4", b"4")]
+        reads.cluster.run(1.0)
+        assert [bool(reads.answer(each)) for each in greedy] == [True] * 10 + [False] * 4
+        assert [bool(reads.answer(each)) for each in others] == [True] * 6 + [False] * 2
+        assert (dropped["too many reads of a client"], dropped["too many reads"]) == (4 * times, 2 * times)
+
+
+def test_a_cluster_of_one_needs_nobody() -> None:
+    reads = Reads(1)
+    message_id = reads.ask()
+    reads.cluster.run(0.0)
+    assert reads.answer(message_id) == (2, ABSENT)
+
+
+def test_zmq_raft_followers_confirm_as_well() -> None:
+    cluster = VirtualCluster(3, delay=0.01)
+    cluster.foreign = set(cluster.ids)
+    cluster.start()
+    reads = Reads.__new__(Reads)
+    reads.cluster, reads.count = cluster, 0
+    reads.leader = cluster.leader()
+    cluster.commit(b"first")
+    cluster.run(1.0)
+    message_id = reads.ask()
+    cluster.run(4 * cluster.delay + 0.001)
+    assert reads.answer(message_id) == (2, ABSENT)
+
+
+def test_who_does_not_lead_says_so() -> None:
+    reads = Reads()
+    message_id = reads.ask(reads.others()[0])
+    reads.cluster.run(0.0)
+    assert reads.answer(message_id) == (None, reads.leader.id)
+
+
+def test_reads_of_a_term_are_not_answered_in_the_next() -> None:
+    reads = Reads()
+    reads.isolate()
+    message_id = reads.ask()
+    raft = reads.leader.running.raft
+    raft.step_down(reads.cluster.now, "test")
+    reads.cluster.request(reads.leader.id, b"wake", [b"^", SECRET])
+    reads.cluster.heal()
+    reads.cluster.run(3.0)
+    reads.cluster.leader()
+    assert reads.answer(message_id) is not None
+    assert reads.answer(message_id)[0] is None  # type: ignore[index]
+
+
+def test_an_update_that_comes_when_the_appends_of_reads_are_given_up_travels_like_any() -> None:
+    """The leader gives up on two lost heartbeats to each peer when it has an update that is not in its log yet."""
+    reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
+    reads.cluster.partition()
+    for _ in range(2):
+        reads.ask()
+        reads.cluster.run(0.001)
+    running = reads.leader.running
+    others = list(running._calls.peers.values())
+    assert [len(other.outstanding) for other in others] == [2, 2]
+    reads.cluster.now = max(other.deadline for other in others)
+    request_id = reads.cluster.update(reads.leader.id, b"second")
+    reads.cluster.run(0.0)
+    reads.cluster.heal()
+    reads.cluster.run_until(lambda: reads.cluster.committed(request_id))
+    assert reads.leader.engine is running
+
+
+def test_an_answer_of_an_earlier_term_confirms_nothing() -> None:
+    reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
+    reads.cluster.change_reply = lambda _, frames: [frames[0], b"\0", *frames[2:]] if len(frames) == 3 else frames
+    message_id = reads.ask()
+    reads.cluster.run(0.5)
+    assert reads.answer(message_id) is None
+    reads.cluster.change_reply = None
+    reads.cluster.run(0.5)
+    assert reads.answer(message_id) == (2, ABSENT)
+
+
+def test_a_follower_that_has_lost_its_data_confirms_nothing() -> None:
+    """The follower may have voted for another leader and have forgotten that (docs/faults.md, row 28)."""
+    reads = Reads()
+    wiped, other = reads.others()
+    reads.cluster.crash(wiped.id, other.id)
+    wiped.roll_back()
+    reads.cluster.start(wiped.id)
+    reads.cluster.run(0.5)
+    assert reads.leader.role == "leader"
+    message_id = reads.ask()
+    reads.cluster.run(0.5)
+    assert reads.leader.role == "leader"
+    assert reads.answer(message_id) is None
+    reads.cluster.start(other.id)
+    reads.cluster.run_until(lambda: reads.answer(message_id) == (2, ABSENT))

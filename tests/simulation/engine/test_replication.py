@@ -1,0 +1,469 @@
+"""Replication and commits of whole engines in virtual time (sections 5.3 and 5.4 of the paper)."""
+
+from __future__ import annotations
+
+import math
+from itertools import count
+
+import pytest
+
+from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
+from zmqraft.constants import CAPABILITIES, OWN_APPEND_SIZE_MAX, PACKED_APPEND
+from zmqraft.errors import InvariantError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, encode_uint, new_request_id
+from zmqraft.server.engine.peers.remote_peer import RemotePeer
+
+
+def entry(index: int, term: int, data: bytes = b"x") -> bytes:
+    return LogEntry(index, term, EntryType.STATE, new_request_id(WALL_START), data).to_bytes()
+
+
+def config_entry(index: int, term: int, peers: object) -> bytes:
+    return LogEntry(index, term, EntryType.CONFIG, new_request_id(WALL_START), encode_json(peers)).to_bytes()
+
+
+def append(term: int, prev_index: int, prev_term: int, commit: int, *entries: bytes, leader: str = "2") -> list[bytes]:
+    return Protocols.APPEND_ENTRIES.encode_request(
+        b"+", SECRET, leader, term, prev_index, prev_term, commit, list(entries)
+    )
+
+
+class Follower:
+    """Peer 1 of three. The test plays peer 2, the leader."""
+
+    def __init__(self, *terms: int, term: int | None = None) -> None:
+        self.cluster = VirtualCluster(3)
+        self.peer = self.cluster.peers["1"]
+        self.peer.set_log(*terms, term=term)
+        self.cluster.start("1")
+        self.cluster.run(0.0)
+        self.message_id = 0
+
+    def send(
+        self, frames: list[bytes], message_id: int | None = None, identity: bytes = b"leader"
+    ) -> tuple[object, ...] | None:
+        """Send a message, and return the decoded reply, or None if there is none."""
+        if message_id is None:
+            self.message_id += 1
+            message_id = self.message_id
+        key = encode_uint(message_id)
+        before = len(self.cluster.client_replies.get(key, []))
+        self.peer.deliver("", [identity, key, *frames])
+        self.cluster.run(0.001)
+        replies = self.cluster.client_replies.get(key, [])
+        return Protocols.APPEND_ENTRIES.decode_response(replies[-1]) if len(replies) > before else None
+
+    @property
+    def commit_index(self) -> int:
+        return self.peer.running.raft.commit_index
+
+
+def check_logs_are_equal(cluster: VirtualCluster) -> None:
+    logs = [peer.entries() for peer in cluster.peers.values()]
+    assert all(log == logs[0] for log in logs)
+
+
+def requests(cluster: VirtualCluster, source: str, target: str) -> list[list[bytes]]:
+    """Return the vote requests and appends that one peer has sent to another."""
+    return [frames for *pair, frames in cluster.sent if pair == [source, target] and frames[1] in (b"?", b"+")]
+
+
+def appends(cluster: VirtualCluster) -> list[list[int]]:
+    """Return the sizes of the entries in each append that has some."""
+    return [[len(frame) for frame in frames[8:]] for *_, frames in cluster.sent if frames[1] == b"+" and frames[8:]]
+
+
+def test_appends_carry_about_64_kib_and_at_least_one_entry() -> None:
+    """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Between peers")."""
+    cluster = VirtualCluster(3)
+    cluster.foreign = set(cluster.ids)
+    cluster.start()
+    leader = cluster.leader()
+    cluster.commit(b"first")
+    del cluster.sent[:]
+    sizes = [1000] * 200 + [70_000, 70_000]
+    ids = [cluster.update(leader.id, b"x" * size) for size in sizes]
+    cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in ids))
+    carried = appends(cluster)
+    assert carried
+    assert all(sum(frames) <= 65536 or len(frames) == 1 for frames in carried)
+    assert max(map(len, carried)) > 50
+
+
+def test_a_peer_of_ours_gets_a_whole_batch_in_one_message() -> None:
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader = cluster.leader()
+    for _ in range(3):
+        del cluster.sent[:]
+        ids = [cluster.update(leader.id, bytes(1000)) for _ in range(5000)]
+        cluster.run_until(lambda ids=ids: all(cluster.committed(request_id) for request_id in ids))  # type: ignore[misc]
+    carried = appends(cluster)
+    assert len(carried) == 2 * 2
+    assert 4_000_000 < sum(carried[0]) <= 4 * 1024 * 1024
+
+
+def test_messages_are_as_large_as_the_peer_can_handle_in_time() -> None:
+    peer, now = RemotePeer("2", 8192, count(1)), 0.0
+    peer.append_size_max = 1 << 30
+
+    def answered_at(speed: float) -> int:
+        """Return the size of messages after the peer has handled some at this speed, in bytes/s."""
+        nonlocal now
+        for _ in range(20):
+            peer.request([b"entries"], None, 0.14, now, peer.append_size)
+            now += peer.append_size / speed
+            peer.close_requests(1, now)
+        return peer.append_size
+
+    assert answered_at(1e9) == 4 * 1024 * 1024
+    assert 0.14 / 4 <= answered_at(1e7) / 1e7 <= 0.14 / 2
+    assert answered_at(1e5) == 64 * 1024
+    peer.request([b"heartbeat"], None, 0.07, now)
+    peer.close_requests(1, now)
+    assert peer.append_size == 64 * 1024
+
+
+def test_a_packed_append_is_repeated_with_single_entries() -> None:
+    """zmq-raft, which does not know packed entries, may have been started in the place of one of our peers."""
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader = cluster.leader()
+    cluster.commit(b"first")
+    cluster.run(0.5)
+    other, third = (peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    deliver, types = cluster.deliver, []
+
+    def noting(source: str, target: str, frames: list[bytes]) -> None:
+        types.append((target, frames[1]))
+        deliver(source, target, frames)
+
+    cluster.deliver = noting  # type: ignore[method-assign]
+    cluster.partition([leader.id, third])
+    ids = [cluster.update(leader.id, b"%d" % number) for number in range(10)]
+    cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in ids))
+    assert {(other, PACKED_APPEND), (third, PACKED_APPEND)} <= set(types)
+    cluster.foreign = {other}
+    cluster.link_lost(leader, other)
+    cluster.heal()
+    cluster.run(1.0)
+    assert cluster.leader() is leader
+    check_logs_are_equal(cluster)
+
+
+def test_a_peer_that_does_not_say_that_it_is_ours_is_asked_less_and_less() -> None:
+    cluster = VirtualCluster(2)
+    cluster.foreign = {"1", "2"}
+    cluster.start()
+    leader = cluster.leader()
+    cluster.run(300.0)
+    questions = [frames for source, _, frames in cluster.sent if frames[1] == CAPABILITIES and source == leader.id]
+    assert 10 < len(questions) < 20
+    assert {frames[0] for frames in questions} == {b"\xff\xff\xff\xff"}
+
+
+def test_a_member_that_is_added_again_is_asked_at_once_whether_it_is_ours() -> None:
+    """The leader had asked zmq-raft under the same id less and less."""
+    cluster = VirtualCluster(3)
+    cluster.foreign = {"1", "2", "3"}
+    cluster.start()
+    leader = cluster.leader()
+    kept, replaced = (peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    cluster.run(200.0)
+    cluster.change([leader.id, kept])
+    cluster.foreign = set()
+    cluster.change(cluster.ids)
+    cluster.run(0.5)
+    assert cluster.leader() is leader
+    assert leader.running._calls.is_ours(replaced)
+
+
+def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> None:
+    """zmq-raft may have been started under the same id."""
+    cluster = VirtualCluster(2, election_timeout_min=5000, election_timeout_max=6000)
+    cluster.start()
+    leader = cluster.leader()
+    other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    cluster.run(1.0)
+    assert leader.running._calls.peers[other].append_size_max == OWN_APPEND_SIZE_MAX
+    cluster.partition()
+    cluster.run(2.0)
+    assert leader.running._calls.is_ours(other)
+    cluster.run(1.0)
+    assert leader.role == "leader"
+    assert not leader.running._calls.is_ours(other)
+    cluster.heal()
+    cluster.run(1.0)
+    assert leader.running._calls.peers[other].append_size_max == OWN_APPEND_SIZE_MAX
+
+
+def test_the_leader_sends_one_entry_at_a_time_while_the_match_is_not_known() -> None:
+    """The next index starts at the end of the leader's log and goes back (section 5.3).
+
+    See docs/protocol.md, "Between peers".
+    """
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader = cluster.leader()
+    others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
+    cluster.partition([leader.id, others[0]])
+    cluster.run(0.0)
+    for number in range(20):
+        cluster.update(leader.id, b"%d" % number)
+    cluster.run(1.0)
+    del cluster.sent[:]
+    cluster.heal()
+    cluster.run(1.0)
+    carried = [len(frames[8:]) for _, target, frames in cluster.sent if target == others[1] and frames[1] == b"+"]
+    first_many = next(position for position, count in enumerate(carried) if count > 1)
+    assert all(count <= 1 for count in carried[:first_many])
+    check_logs_are_equal(cluster)
+
+
+class TestFollower:
+    """The rules for receivers of AppendEntries in figure 2, message by message."""
+
+    def test_a_repetition_gets_the_stored_reply(self) -> None:
+        """The same identity and message id mean the same message (docs/protocol.md, "Between peers")."""
+        follower = Follower(1)
+        first = append(1, 1, 1, 0, entry(2, 1, b"first"))
+        assert follower.send(first, 7) == (1, True, None, None)
+        # As a new message, this would be refused, since there is no entry 9.
+        assert follower.send(append(1, 9, 1, 0), 7) == (1, True, None, None)
+        assert [each.data for each in follower.peer.entries()][-1] == b"first"
+        # With another identity, it is a new message, but it changes nothing.
+        assert follower.send(first, 7, identity=b"again") == (1, True, None, None)
+        assert follower.peer.terms() == [1, 1]
+
+    def test_an_acknowledgement_leaves_only_when_the_entries_are_synced(self) -> None:
+        """See docs/protocol.md, "Elections and commits", 5."""
+        follower = Follower(1)
+        engine = follower.peer.running
+        now, wall = follower.cluster.now, follower.cluster.wall
+        engine.receive([b"leader", b"\x09", *append(1, 1, 1, 0, entry(2, 1))], now, wall)
+        engine.begin_turn(now, wall)
+        with pytest.raises(InvariantError, match="on disk"):
+            engine.take_replies()
+        assert follower.peer.log.crash().last_index == 1
+        follower.peer.log = engine.log  # the same log, still not synced
+
+    def test_a_configuration_counts_at_once_and_goes_with_its_entry(self) -> None:
+        """Two configurations at once also go with their entries, even after a restart.
+
+        See section 6, and docs/faults.md, rows 30 and W7.
+        """
+        follower = Follower(1)
+        peers = [[peer_id, url] for peer_id, url in follower.peer.running.raft.configuration.urls.items()]
+        four, five = (
+            [*peers, *([str(n), f"tcp://127.0.0.1:{9000 + n}"] for n in range(4, last + 1))] for last in (4, 5)
+        )
+        configs = [config_entry(2, 1, four), config_entry(3, 1, five)]
+        follower.send(append(1, 1, 1, 1, *configs))
+        assert set(follower.peer.running.raft.configuration.urls) == set("12345")
+        assert set(follower.peer.running.link_urls) == set("2345")
+        assert (follower.peer.persistence.peers_index, len(follower.peer.persistence.peers or ())) == (3, 5)
+        assert follower.send(append(2, 1, 1, 1, entry(2, 2), leader="3")) == (2, True, None, None)
+        assert set(follower.peer.running.raft.configuration.urls) == set("123")
+        assert set(follower.peer.running.link_urls) == set("23")
+        assert (follower.peer.persistence.peers_index, len(follower.peer.persistence.peers or ())) == (None, 3)
+        follower.cluster.crash("1")
+        follower.cluster.start("1")
+        assert set(follower.peer.running.raft.configuration.urls) == set("123")
+
+    def test_the_first_configuration_is_stored_so_that_editing_a_file_changes_nothing(self) -> None:
+        """Only the log changes the members.
+
+        Otherwise, editing the file of one peer would give that peer another quorum.
+        """
+        follower = Follower(1)
+        follower.cluster.crash("1")
+        follower.cluster.ids.append("4")
+        follower.cluster.start("1")
+        assert set(follower.peer.running.raft.configuration.urls) == set("123")
+
+    def test_a_configuration_that_does_not_decode_is_no_entry(self) -> None:
+        follower = Follower(1)
+        assert follower.send(append(1, 1, 1, 1, config_entry(2, 1, "nonsense"))) is None
+        assert follower.peer.terms() == [1]
+
+    def test_a_failed_sync_is_not_acknowledged(self) -> None:
+        follower = Follower(1)
+        follower.peer.log.fail(OSError("no space left"))
+        assert follower.send(append(1, 1, 1, 0, entry(2, 1))) is None
+        assert "no space left" in str(follower.peer.failure)
+
+    @pytest.mark.parametrize(
+        "frames",
+        [
+            append(1, 1, 2, 0),
+            append(1, 0, 1, 0),
+            append(1, 1, 1, 0, entry(2, 2)),
+            append(3, 1, 1, 0, entry(2, 3), entry(3, 2)),
+            append(3, 2**53 - 1, 1, 0, entry(2, 3)),
+            append(2**52 + 1, 1, 1, 0),
+            Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "2", 2**53 - 1, 1, 1),
+            append(1, 1, 1, 0, leader="4"),
+            append(1, 1, 1, 0, leader="1"),
+        ],
+        ids=[
+            "previous term",
+            "index 0",
+            "entry term",
+            "terms go back",
+            "index",
+            "term",
+            "vote term",
+            "unknown",
+            "itself",
+        ],
+    )
+    def test_an_impossible_message_is_dropped(self, frames: list[bytes]) -> None:
+        follower = Follower(1)
+        assert follower.send(frames) is None
+        assert follower.peer.running.dropped["malformed message"] == 1
+        assert follower.peer.terms() == [1]
+
+    @pytest.mark.parametrize("message_id", [b"", b"\1\2\3\4", bytes(12)])
+    def test_the_id_of_a_peer_message_has_1_to_3_bytes(self, message_id: bytes) -> None:
+        follower = Follower(1)
+        follower.peer.deliver("", [b"leader", message_id, *append(1, 1, 1, 1)])
+        follower.cluster.run(0.0)
+        assert follower.peer.running.dropped["malformed message"] == 1
+        assert follower.commit_index == 0
+
+
+def test_a_stored_reply_belongs_to_a_term() -> None:
+    """Otherwise, a later request with the same identity and message id would get it."""
+    follower = Follower(1)
+    assert follower.send(append(1, 1, 1, 0, entry(2, 1)), 7) == (1, True, None, None)
+    assert follower.send(append(3, 2, 1, 0, entry(3, 3)), 7) == (3, True, None, None)
+    assert follower.peer.terms() == [1, 1, 3]
+
+
+class TestLeader:
+    """The rules for leaders in figure 2, with replies that are late, repeated or reordered."""
+
+    def test_a_success_of_an_older_term_is_the_answer_to_something_else(self) -> None:
+        """A follower that got the append is in its term, so this reply does not acknowledge it.
+
+        Found by random membership changes, when a new link had the same identity and message id.
+        """
+        cluster = VirtualCluster(3)
+        cluster.start()
+        leader = cluster.leader()
+        other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+        cluster.crash(leader.id)
+        cluster.start(leader.id)
+        cluster.run_until(lambda: leader.term > 1)
+        leader = cluster.leader()
+        other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+        cluster.commit(b"x")
+        cluster.run(0.5)
+
+        def stale(source: str, frames: list[bytes]) -> list[bytes]:
+            if source == other and len(frames[0]) <= 3:
+                return [frames[0], b"\1", b"\1"]
+            return frames
+
+        cluster.change_reply = stale
+        match = leader.running.raft.progress[other].match
+        index = cluster.commit(b"y")
+        cluster.run(0.2)
+        assert leader.running.raft.progress[other].match == match < index
+        cluster.change_reply = None
+        cluster.run_until(lambda: leader.running.raft.progress[other].match >= index)
+
+
+class TestLinks:
+    """A link has one pending request, and repeats it with the same id (docs/protocol.md, "Between peers")."""
+
+    def test_repeats_the_same_message_until_it_is_answered(self) -> None:
+        cluster = VirtualCluster(2)
+        cluster.start()
+        leader = cluster.leader()
+        other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+        cluster.run(0.5)
+        cluster.crash(other)
+        del cluster.sent[:]
+        cluster.update(leader.id, b"data")
+        cluster.run(0.28)
+        messages = requests(cluster, leader.id, other)
+        assert 2 <= len(messages) <= 5
+        assert messages[-1] == messages[-2]
+
+    def test_ids_rise_by_one_and_wrap_to_0(self) -> None:
+        link = RemotePeer("2", 8192, count(1))
+        entries = EntryBatch.empty(1)
+        assert link.request([b"?"], entries, 0.05, 0.0) == ([b"\1", b"?"], entries)
+        assert link.deadline == 0.05
+        assert link.resend(0.06) == ([b"\1", b"?"], entries)
+        assert link.deadline == pytest.approx(0.11)
+        assert link.answered_by(b"\1") == 1
+        link.give_up()
+        assert link.answered_by(b"\1") == 0
+        assert link.deadline == math.inf
+        assert link.request([b"?"], None, 0.05, 0.0)[0][0] == b"\2"
+        link._numbers = count(2**24 - 1)
+        for expected in (b"\xff\xff\xff", b"\0", b"\1"):
+            assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
+
+    def test_a_reply_answers_the_requests_before_it_as_well(self) -> None:
+        link = RemotePeer("2", 8192, count(1))
+        for number in range(3):
+            link.request([b"+"], None, 0.1, number / 100)
+        assert [link.answered_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]
+        link.close_requests(2, 0.05)
+        assert len(link.outstanding) == 1
+        assert link.deadline == pytest.approx(0.15)
+        assert link.answered_by(b"\2") == 0
+        assert link.resend(0.2)[0] == [b"\3", b"+"]
+        link.close_requests(1, 0.25)
+        assert link.deadline == math.inf
+
+    def test_an_idle_leader_sends_a_heartbeat_70_ms_after_the_last_reply(self) -> None:
+        """Heartbeats prevent elections (section 5.2)."""
+        cluster = VirtualCluster(2, delay=0.0)
+        cluster.start()
+        cluster.leader()
+        cluster.run(1.0)
+        before = len(cluster.sent)
+        cluster.run(7.0)
+        assert len(cluster.sent) - before == pytest.approx(100, abs=3)
+
+    @pytest.mark.parametrize(("role", "expected"), [("leader", ["2", "3"]), ("candidate", [])])
+    def test_only_a_leader_reconnects_when_its_role_ends(self, role: str, expected: list[str]) -> None:
+        cluster = VirtualCluster(3)
+        cluster.peers["1"].set_log(1)
+        cluster.start("1", "2")
+        engine = cluster.leader().running
+        cluster.partition()
+        cluster.run_until(lambda: cluster.peers["1"].role == role)
+        cluster.run(0.1)
+        engine.receive([b"p", b"\1", *append(99, 0, 0, 0)], cluster.now, cluster.wall)
+        resets = [action.peer_id for action in engine.begin_turn(cluster.now, cluster.wall) if action.message is None]
+        assert sorted(resets) == expected
+
+
+def test_a_follower_that_has_lost_its_data_is_not_asked_in_a_loop(caplog: pytest.LogCaptureFixture) -> None:
+    """The leader cannot repair it in its term. It logs that once, and sends only heartbeats.
+
+    See docs/faults.md, row 28.
+    """
+    cluster = VirtualCluster(3)
+    cluster.start()
+    leader = cluster.leader()
+    cluster.commit(b"before")
+    wiped, other = (peer for peer in cluster.peers.values() if peer is not leader)
+    cluster.crash(wiped.id)
+    wiped.roll_back()
+    cluster.start(wiped.id)
+    cluster.run(1.0)
+    cluster.commit(b"after")
+    del cluster.sent[:]
+    cluster.run(1.0)
+    assert len([message for source, target, message in cluster.sent if target == wiped.id]) <= 2 * 1.0 / 0.07
+    said = [record.getMessage() for record in caplog.records if "that it had acknowledged" in record.getMessage()]
+    assert len(said) == 1
+    assert f"peer '{wiped.id}' has lost entries" in said[0]
+    assert (wiped.entries(), cluster.leader()) == ([], leader)
+    assert leader.entries() == other.entries()

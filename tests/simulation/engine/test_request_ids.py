@@ -1,0 +1,268 @@
+"""No update is applied twice and no new one is refused, however wrong the peers' clocks are. In virtual time."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from support.virtual_cluster import VirtualCluster
+from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT
+from zmqraft.protocol import new_request_id
+from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
+from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
+from zmqraft.storage import MemoryLog
+
+HOUR = 3600.0
+REFUSED = (False, ABSENT)
+
+
+@pytest.fixture
+def cluster() -> VirtualCluster:
+    cluster = VirtualCluster(3)
+    cluster.start()
+    cluster.leader()
+    cluster.run(0.1)
+    return cluster
+
+
+def repeat(cluster: VirtualCluster, request_id: bytes) -> object:
+    """Repeat an update to the leader. Return the index with which it is acknowledged."""
+    cluster.client_replies.pop(request_id, None)
+    cluster.update(cluster.leader().id, b"data", request_id)
+    cluster.run(0.5)
+    return cluster.committed(request_id)
+
+
+def check_applied_once(cluster: VirtualCluster, request_id: bytes) -> None:
+    for peer in cluster.peers.values():
+        assert sum(entry.request_id == request_id for entry in peer.applied) == 1
+
+
+def go_on(cluster: VirtualCluster, seconds: float = 2.0) -> None:
+    """Let time pass, with an update every 0.1 s."""
+    for _ in range(int(seconds * 10)):
+        cluster.commit(b"x")
+        cluster.run(0.1)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR, 10**8])
+@pytest.mark.parametrize("duration", [2.0, 15.0])
+def test_a_clock_that_jumps_and_comes_back(cluster: VirtualCluster, step: float, duration: float) -> None:
+    leader = cluster.leader()
+    request_id = cluster.update(leader.id, b"data")
+    go_on(cluster)
+    leader.clock_step = step
+    go_on(cluster, duration)
+    assert repeat(cluster, request_id) == 2
+    leader.clock_step = 0.0
+    assert repeat(cluster, request_id) == 2
+    go_on(cluster, duration)
+    assert repeat(cluster, request_id) == 2
+    check_applied_once(cluster, request_id)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
+def test_a_clock_that_is_wrong_at_a_restart(cluster: VirtualCluster, step: float) -> None:
+    request_id = cluster.update(cluster.leader().id, b"data")
+    go_on(cluster)
+    cluster.crash(*cluster.ids)
+    cluster.wall_step = step
+    cluster.start()
+    cluster.leader()
+    cluster.wall_step = 0.0
+    assert repeat(cluster, request_id) == 2
+    go_on(cluster)
+    check_applied_once(cluster, request_id)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
+def test_a_next_leader_whose_clock_was_wrong(cluster: VirtualCluster, step: float) -> None:
+    leader = cluster.leader()
+    request_id = cluster.update(leader.id, b"data")
+    cluster.run(0.1)
+    other = next(peer for peer in cluster.peers.values() if peer is not leader)
+    other.clock_step = step
+    cluster.run(15.0)
+    other.clock_step = 0.0
+    cluster.transfer(other.id)
+    cluster.run_until(lambda: other.role == "leader")
+    assert repeat(cluster, request_id) == 2
+    check_applied_once(cluster, request_id)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
+def test_a_leader_that_has_a_snapshot_in_the_place_of_the_update(cluster: VirtualCluster, step: float) -> None:
+    """The snapshot contains the request ids."""
+    leader = cluster.leader()
+    behind = next(peer for peer in cluster.peers.values() if peer is not leader)
+    behind.clock_step = step
+    cluster.crash(behind.id)
+    request_id = cluster.update(leader.id, b"data")
+    go_on(cluster)
+    leader.compact(leader.running.last_applied)
+    cluster.start(behind.id)
+    cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index)
+    go_on(cluster)
+    behind.clock_step = 0.0
+    cluster.transfer(behind.id)
+    cluster.run_until(lambda: behind.role == "leader")
+    assert repeat(cluster, request_id) == 2
+    go_on(cluster)
+
+
+def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(cluster: VirtualCluster) -> None:
+    """If the answer to Capabilities takes too long, it sends the snapshot without the request ids, as to zmq-raft."""
+    leader = cluster.leader()
+    behind = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster.crash(behind.id)
+    request_id = cluster.update(leader.id, b"data")
+    go_on(cluster)
+    leader.compact(leader.running.last_applied)
+    del cluster.sent[:]
+    cluster.start(behind.id)
+    cluster.change_reply = lambda _, frames: [b"lost"] if frames[0] == _CAPABILITIES_ID else frames
+    cluster.run(1.0)
+    assert INSTALL_SNAPSHOT in {frames[1] for _, _, frames in cluster.sent}
+    cluster.change_reply = None
+    cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index, 2.0)
+    assert (behind.log.find_request(request_id), behind.log.requests_forgotten_until) == (2, 0)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
+def test_a_new_peer_gets_the_request_ids_as_well(cluster: VirtualCluster, step: float) -> None:
+    """The new peer reads the snapshot as a client does, so the leader's clock cannot help it."""
+    request_id = cluster.update(cluster.leader().id, b"data")
+    go_on(cluster)
+    for peer in cluster.peers.values():
+        peer.compact(peer.running.last_applied)
+    new = cluster.add("4", "123")
+    new.clock_step = step
+    cluster.start(new.id)
+    cluster.run_until(lambda: new.log.snapshot.index > 0)
+    cluster.change("1234")
+    cluster.transfer(new.id)
+    cluster.run_until(lambda: new.role == "leader")
+    assert repeat(cluster, request_id) == 2
+    go_on(cluster)
+
+
+@pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
+def test_a_jump_that_goes_back_by_itself_has_no_effect(
+    cluster: VirtualCluster, step: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The leader's clock is 9 hours off for 2.5 s. This once made the leader refuse every update for an hour."""
+    leader = cluster.leader()
+    term = leader.term
+    go_on(cluster, 0.5)
+    leader.clock_step = step
+    request_ids = []
+    for number in range(50):
+        if number == 25:
+            leader.clock_step = 0.0
+        request_ids.append(cluster.update(leader.id, b"data"))
+        cluster.run(0.1)
+    assert all(map(cluster.committed, request_ids))
+    assert (leader.role, leader.term) == ("leader", term)
+    assert "clock" not in caplog.text
+
+
+def test_a_leader_whose_clock_stays_wrong_hands_over(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
+    leader = cluster.leader()
+    go_on(cluster, 0.5)
+    leader.clock_step = 9 * HOUR
+    cluster.run(9.0)
+    assert leader.role == "leader"
+    cluster.run(2.0)
+    assert cluster.leader() is not leader
+    assert f"{leader.id}: the clock of this machine has jumped by +32400 s" in caplog.text
+    assert f"{leader.id}: transferring leadership, because the clock of this peer may be wrong" in caplog.text
+    # It can lead with its wrong clock, since it takes the time from the log.
+    cluster.transfer(leader.id)
+    cluster.run_until(lambda: leader.role == "leader")
+    go_on(cluster)
+    assert leader.role == "leader"
+
+
+def test_a_leader_without_others_believes_its_clock() -> None:
+    cluster = VirtualCluster(1)
+    cluster.start()
+    cluster.leader()
+    cluster.wall_step = 9 * HOUR
+    request_id = cluster.update("1", b"data")
+    cluster.run(0.1)
+    assert cluster.committed(request_id) == 2
+    cluster.run(15.0)
+    go_on(cluster, 0.5)
+    assert cluster.leader().term == 1
+
+
+def test_more_updates_than_ids_that_may_be_remembered(caplog: pytest.LogCaptureFixture) -> None:
+    """Most new updates and all membership changes used to be refused in this case."""
+    cluster = VirtualCluster(3)
+    for peer in cluster.peers.values():
+        peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)
+    cluster.start()
+    first = cluster.update(cluster.leader().id, b"data")
+    for _ in range(400):
+        request_ids = [cluster.update(cluster.leader().id, b"data") for _ in range(5)]
+        cluster.run(0.5)
+        assert all(map(cluster.committed, request_ids))
+    cluster.change("12")
+    leader = cluster.leader()
+    # The ids of the last minute are always remembered.
+    assert 500 < len(leader.log.request_index) < 700
+    assert "request ids are remembered for 6" in caplog.text
+    assert caplog.text.count("requestIdCacheMax") == 1
+    cluster.update(leader.id, b"data", first)
+    cluster.run(0.1)
+    assert cluster.result(first) == REFUSED
+    assert "may be forgotten, so the update might be applied twice" in caplog.text
+    # Updates of clients whose clocks are a little slow are accepted.
+    assert cluster.committed(first) is None
+    late = cluster.update(leader.id, b"data", new_request_id(cluster.wall - 50))
+    cluster.run(0.1)
+    assert cluster.committed(late)
+
+
+@pytest.mark.parametrize(
+    ("age", "reason"),
+    [(HOUR * 9, "too old, or the clock of the client is behind"), (-HOUR, "the clock of the client is ahead")],
+)
+def test_the_log_says_which_clock_is_wrong(
+    cluster: VirtualCluster, caplog: pytest.LogCaptureFixture, age: float, reason: str
+) -> None:
+    go_on(cluster, 0.5)
+    for _ in range(3):
+        request_id = cluster.update(cluster.leader().id, b"data", new_request_id(cluster.wall - age))
+        cluster.run(0.1)
+        assert cluster.result(request_id) == REFUSED
+    (record,) = [record for record in caplog.records if "refused an update" in record.getMessage()]
+    assert record.levelno == logging.WARNING
+    assert reason in record.getMessage()
+
+
+def test_a_writer_cannot_ratchet_the_window(cluster: VirtualCluster) -> None:
+    first = cluster.update(cluster.leader().id, b"data")
+    accepted = [step for step in range(1, 80) if repeat(cluster, new_request_id(cluster.wall + 890 * step))]
+    go_on(cluster)
+    assert accepted == [1]
+    assert repeat(cluster, first) == 2
+
+
+def test_a_flood_of_future_ids_refuses_nobody() -> None:
+    cluster = VirtualCluster(3)
+    for peer in cluster.peers.values():
+        peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)
+    cluster.start()
+    leader = cluster.leader()
+    flood = [new_request_id(cluster.wall + ahead) for ahead in (720, 840) for _ in range(200)]
+    for request_id in flood:
+        cluster.update(leader.id, b"data", request_id)
+    cluster.run(0.5)
+    go_on(cluster)
+    assert repeat(cluster, flood[0]) == 2
+    # Neither does a peer that joins now.
+    forgotten_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
+    assert forgotten_until <= cluster.wall
+    assert all(request_id in listed for request_id in flood)

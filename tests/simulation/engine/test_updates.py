@@ -1,0 +1,365 @@
+"""RequestUpdate on whole engines in virtual time (docs/protocol.md, "Updates")."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from zmqraft.constants import ABSENT, UPDATES, UPDATES_MAX
+from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.protocol.packing import pack_updates
+from zmqraft.server.engine.clients import requests as client_requests
+from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
+
+HOUR = 3600.0
+ACCEPTED = (True, ABSENT)
+REFUSED_FOR_EVER = (False, ABSENT)
+
+
+@pytest.fixture
+def cluster() -> VirtualCluster:
+    cluster = VirtualCluster(3)
+    cluster.start()
+    cluster.leader()
+    cluster.run(0.1)
+    return cluster
+
+
+def replies(cluster: VirtualCluster, request_id: bytes) -> list[tuple[object, ...]]:
+    return [
+        Protocols.REQUEST_UPDATE.decode_response(frames)[:2] for frames in cluster.client_replies.get(request_id, [])
+    ]
+
+
+def test_a_committed_update_is_answered_once_with_its_index(cluster: VirtualCluster) -> None:
+    request_id = cluster.update(cluster.leader().id, b"data")
+    cluster.run(1.0)
+    assert replies(cluster, request_id) == [(True, 2)]
+
+
+def test_it_is_answered_only_when_a_majority_has_it_on_disk(cluster: VirtualCluster) -> None:
+    leader = cluster.leader()
+    cluster.partition()
+    request_id = cluster.update(leader.id, b"data")
+    cluster.run(0.1)
+    assert leader.log.last_index == 2
+    assert replies(cluster, request_id) == []
+
+
+def test_a_repeated_id_gets_the_same_index_whatever_its_data(cluster: VirtualCluster) -> None:
+    request_id = cluster.update(cluster.leader().id, b"data")
+    cluster.run(0.1)
+    cluster.update(cluster.leader().id, b"other data", request_id)
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == [(True, 2), (True, 2)]
+    assert cluster.leader().log.last_index == 2
+
+
+def test_a_repeated_id_is_known_to_the_next_leader_and_after_restarts(cluster: VirtualCluster) -> None:
+    """The leader dies after the commit, and the client repeats the update (docs/faults.md, row 42)."""
+    request_id = cluster.update(cluster.leader().id, b"data")
+    cluster.run(0.1)
+    cluster.crash(*cluster.ids)
+    cluster.start()
+    cluster.update(cluster.leader().id, b"data", request_id)
+    cluster.run(0.5)
+    assert replies(cluster, request_id)[-1] == (True, 2)
+    assert sum(entry.request_id == request_id for entry in cluster.leader().entries()) == 1
+
+
+def test_a_repetition_before_the_commit_is_accepted_and_answered_on_its_own_route(cluster: VirtualCluster) -> None:
+    """The final reply goes to the connection that asked last (docs/faults.md, row W22)."""
+    leader = cluster.leader()
+    routes: list[bytes] = []
+    reply = cluster.reply
+
+    def note(peer: Peer, frames: Sequence[bytes]) -> None:
+        routes.extend([frames[0]] if frames[1] == request_id else [])
+        reply(peer, frames)
+
+    cluster.reply = note  # type: ignore[method-assign]
+    request_id = new_request_id(cluster.wall)
+    frames = Protocols.REQUEST_UPDATE.encode_request(b"=", SECRET, b"data")
+    now, wall = cluster.now, cluster.wall
+    leader.running.receive([b"old route", request_id, *frames], now, wall)
+    leader.running.receive([b"new route", request_id, *frames], now, wall)
+    leader.running.begin_turn(now, wall)
+    leader.running.finish_turn(now)
+    assert list(leader.running.take_replies()) == [[b"new route", request_id, b"\1"]]
+    cluster.run(0.5)
+    assert replies(cluster, request_id) == [(True, 2)]
+    assert routes == [b"new route"]
+    assert leader.log.last_index == 2
+
+
+def test_an_update_that_takes_long_is_accepted_once_in_between(cluster: VirtualCluster) -> None:
+    leader = cluster.leader()
+    cluster.partition()
+    request_id = cluster.update(leader.id, b"data")
+    cluster.run(ACCEPT_AFTER - 0.01)
+    assert replies(cluster, request_id) == []
+    cluster.run(0.02)
+    assert replies(cluster, request_id) == [ACCEPTED]
+    cluster.heal()
+    cluster.run(1.0)
+    assert replies(cluster, request_id)[1:] in ([(True, 2)], [(False, None)])
+
+
+# --- many updates in one message --------------------------------------------------------------------------------------
+
+
+def request_updates(cluster: VirtualCluster, *updates: tuple[bytes, bytes], client: bytes = b"client") -> bytes:
+    """Send several updates to the leader at once, pairs of request id and data. Return the id of the message."""
+    message_id = new_request_id(cluster.wall)
+    frames = Protocols.UPDATES.encode_request(UPDATES, SECRET, *pack_updates(updates))
+    cluster.request(cluster.leader().id, message_id, frames, client)
+    return message_id
+
+
+def new_updates(cluster: VirtualCluster, *data: bytes) -> list[tuple[bytes, bytes]]:
+    return [(new_request_id(cluster.wall), each) for each in data]
+
+
+def state_data(cluster: VirtualCluster) -> list[bytes]:
+    return [entry.data for entry in cluster.leader().applied if entry.is_state]
+
+
+def test_many_updates_get_one_reply_with_the_last_index(cluster: VirtualCluster) -> None:
+    updates = new_updates(cluster, b"one", b"two", b"three")
+    message_id = request_updates(cluster, *updates)
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == [(True, 4)]
+    assert state_data(cluster) == [b"one", b"two", b"three"]
+    # All of them are known now, at the same indexes.
+    message_id = request_updates(cluster, *updates)
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == [(True, 4)]
+    assert len(state_data(cluster)) == 3
+
+
+def test_many_updates_that_are_not_at_consecutive_indexes_have_to_be_sent_one_by_one(cluster: VirtualCluster) -> None:
+    """The client cannot know which index is whose. Those that are new are in the log anyway, each once."""
+    first, second, third = new_updates(cluster, b"one", b"two", b"three")
+    cluster.update(cluster.leader().id, second[1], second[0])
+    cluster.run(0.1)
+    message_id = request_updates(cluster, first, second, third)
+    twice = request_updates(cluster, *new_updates(cluster, b"four"), first, first)
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == replies(cluster, twice) == [REFUSED_FOR_EVER]
+    assert state_data(cluster) == [b"two", b"one", b"three", b"four"]
+
+
+def test_one_wrong_update_among_many_is_not_acknowledged(cluster: VirtualCluster) -> None:
+    good, late = new_updates(cluster, b"good", b"late")
+    message_id = request_updates(cluster, (new_request_id(cluster.wall - 9 * HOUR), b"old"), good)
+    other_id = request_updates(cluster, late, (new_request_id(cluster.wall - 9 * HOUR), b"old"))
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == replies(cluster, other_id) == [REFUSED_FOR_EVER]
+    assert state_data(cluster) == [b"good", b"late"]
+
+
+def test_a_leader_that_loses_its_leadership_refuses_many_updates_at_once(cluster: VirtualCluster) -> None:
+    cluster.partition()
+    updates = new_updates(cluster, b"one", b"two")
+    message_id = request_updates(cluster, *updates)
+    cluster.run(2.0)
+    assert replies(cluster, message_id) == [ACCEPTED, (False, None)]
+    cluster.heal()
+    cluster.run(1.0)
+    message_id = request_updates(cluster, *updates)
+    cluster.run(0.1)
+    last = max(entry.index for entry in cluster.leader().applied if entry.is_state)
+    assert replies(cluster, message_id)[-1] == (True, last)
+    assert state_data(cluster) == [b"one", b"two"]
+
+
+def test_an_update_that_is_too_large_does_not_hold_up_the_others() -> None:
+    """By itself, it is ignored. The client waits only for this one then."""
+    cluster = VirtualCluster(3, max_log_entry_data_size=100)
+    cluster.start()
+    message_id = request_updates(cluster, *new_updates(cluster, b"one", bytes(101), b"three"))
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == [REFUSED_FOR_EVER]
+    assert state_data(cluster) == [b"one", b"three"]
+
+
+def test_too_many_updates_in_one_message_are_malformed(cluster: VirtualCluster) -> None:
+    message_id = request_updates(cluster, *new_updates(cluster, *[b"x"] * (UPDATES_MAX + 1)))
+    cluster.run(0.1)
+    assert replies(cluster, message_id) == []
+    assert cluster.leader().running.dropped["malformed message"] == 1
+
+
+# --- other peers ------------------------------------------------------------------------------------------------------
+
+
+def test_who_does_not_know_the_leader_says_so() -> None:
+    cluster = VirtualCluster(3)
+    cluster.start("1")
+    cluster.run(0.1)
+    request_id = cluster.update("1", b"data")
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == [(False, None)]
+
+
+@pytest.mark.parametrize(
+    ("age_s", "final"),
+    [
+        (9 * HOUR, REFUSED_FOR_EVER),
+        (7.76 * HOUR, REFUSED_FOR_EVER),
+        (7.74 * HOUR, (True, 2)),
+        (0.0, (True, 2)),
+        (-0.24 * HOUR, (True, 2)),
+        (-0.26 * HOUR, REFUSED_FOR_EVER),
+    ],
+)
+def test_the_time_in_an_unknown_id_must_be_near(cluster: VirtualCluster, age_s: float, final: object) -> None:
+    """The time of a new id must be later than now - (8 h - 15 min), and earlier than now + 15 min."""
+    request_id = new_request_id(cluster.wall - age_s)
+    cluster.update(cluster.leader().id, b"data", request_id)
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == [final]
+
+
+@pytest.mark.parametrize("ahead_s", [720 * HOUR, -720 * HOUR])
+def test_a_leader_with_a_wrong_clock_refuses_neither_its_own_program_nor_others(ahead_s: float) -> None:
+    cluster = VirtualCluster(1)
+    cluster.start()
+    cluster.leader()
+    cluster.commit(b"x")
+    cluster.crash("1")
+    cluster.peers["1"].clock_step = ahead_s
+    cluster.start("1")
+    cluster.leader()
+    for ahead in (ahead_s, 0.0, ahead_s):
+        request_id = new_request_id(cluster.wall + ahead)
+        cluster.update("1", b"data", request_id)
+        cluster.run(0.1)
+        assert replies(cluster, request_id)[0][0] is True
+
+
+def test_a_known_id_is_answered_however_old_it_looks(cluster: VirtualCluster) -> None:
+    request_id = new_request_id(cluster.wall - 7.7 * HOUR)
+    cluster.update(cluster.leader().id, b"data", request_id)
+    # The id is too old for a new update, but not forgotten yet.
+    cluster.wall_step = 0.2 * HOUR
+    cluster.run(1.5)
+    cluster.update(cluster.leader().id, b"data", request_id)
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == [(True, 2), (True, 2)]
+
+
+def test_without_a_time_to_live_any_id_is_taken() -> None:
+    cluster = VirtualCluster(1, request_id_ttl=None)
+    cluster.start()
+    cluster.leader()
+    request_id = new_request_id(1.0)
+    cluster.update("1", b"data", request_id)
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == [(True, 2)]
+
+
+def test_an_id_that_was_forgotten_stays_refused_when_the_clock_is_set_back(cluster: VirtualCluster) -> None:
+    """Otherwise, a jump of the clock could let an update in twice (docs/faults.md, row W21)."""
+    request_id = cluster.update(cluster.leader().id, b"data")
+    cluster.run(0.1)
+    cluster.wall_step = 9 * HOUR
+    for _ in range(40):
+        cluster.commit(b"x")
+    leader = cluster.leader()
+    assert leader.log.find_request(request_id) is None
+    cluster.wall_step = 0.0
+    cluster.update(leader.id, b"data", request_id)
+    cluster.run(0.1)
+    assert replies(cluster, request_id)[-1] == REFUSED_FOR_EVER
+    assert sum(entry.request_id == request_id for entry in leader.entries()) == 1
+
+
+@pytest.mark.parametrize("data", [b"", bytes(10 * 1024 * 1024 + 1)], ids=["empty", "too large"])
+def test_data_of_a_wrong_size_is_ignored(cluster: VirtualCluster, data: bytes) -> None:
+    leader = cluster.leader()
+    request_id = cluster.update(leader.id, data)
+    cluster.run(0.1)
+    assert replies(cluster, request_id) == []
+    assert leader.running.dropped["malformed message"] == 1
+    assert leader.log.last_index == 1
+
+
+def test_a_leader_that_steps_down_tells_who_waits(cluster: VirtualCluster) -> None:
+    leader = cluster.leader()
+    others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
+    cluster.partition(others)
+    waiting = [cluster.update(leader.id, b"data") for _ in range(3)]
+    cluster.run(0.5)
+    assert leader.role != "leader"
+    assert all(replies(cluster, request_id)[-1] == (False, None) for request_id in waiting)
+
+
+def test_an_update_that_came_with_the_end_of_leadership_is_not_stamped_with_a_later_term(
+    cluster: VirtualCluster,
+) -> None:
+    """An update that was queued in one term must not be written in another (docs/faults.md, row 14)."""
+    leader = cluster.leader()
+    request_id = new_request_id(cluster.wall)
+    frames = Protocols.REQUEST_UPDATE.encode_request(b"=", SECRET, b"data")
+    leader.running.receive([b"client", request_id, *frames], cluster.now, cluster.wall)
+    other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, 78, 1, 1, 1)
+    leader.running.receive([b"x", b"\1", *append], cluster.now, cluster.wall)
+    leader.wake()
+    cluster.run(0.001)
+    assert leader.log.last_index == 1
+    assert replies(cluster, request_id) == [(False, other)]
+
+
+def test_what_a_leader_without_a_majority_holds_is_bounded(cluster: VirtualCluster) -> None:
+    """Further updates are dropped until there is room again (docs/faults.md, row W23)."""
+    cluster.limits.uncommitted_count_max = 5
+    leader = cluster.leader()
+    cut, cluster.cut = cluster.cut, {(a, b) for a in cluster.ids for b in cluster.ids}
+    ids = [cluster.update(leader.id, b"data") for _ in range(8)]
+    cluster.run(0.05)
+    assert leader.log.last_index == 6
+    assert leader.running.dropped["too many uncommitted updates"] == 3
+    cluster.cut = cut
+    cluster.run(0.2)
+    assert [bool(cluster.committed(request_id)) for request_id in ids] == [True] * 5 + [False] * 3
+    cluster.update(leader.id, b"data", ids[-1])
+    cluster.run(0.1)
+    assert cluster.committed(ids[-1]) == 7
+
+
+@pytest.mark.parametrize(("count_max", "size"), [(16, 1), (1000, 100)], ids=["count", "size"])
+def test_a_client_cannot_use_all_room(
+    cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, count_max: int, size: int
+) -> None:
+    """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
+    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1600)
+    cluster.limits.uncommitted_count_max, cluster.limits.crowded_count_min = count_max, count_max // 2
+    leader, data = cluster.leader(), bytes(size)
+    for _ in range(2):  # What was committed no longer counts.
+        before = leader.running.dropped.copy()
+        cut, cluster.cut = cluster.cut, {(a, b) for a in cluster.ids for b in cluster.ids}
+        greedy = [cluster.update(leader.id, data) for _ in range(14)]
+        cluster.run(0.05)
+        others = [cluster.update(leader.id, data, client=b"%d" % number) for number in (1, 1, 2, 2, 3, 3, 4, 4)]
+        cluster.run(0.05)
+        assert leader.running.dropped - before == {
+            "too many uncommitted updates of a client": 4,
+            "too many uncommitted updates": 2,
+        }
+        cluster.cut = cut
+        cluster.run(0.2)
+        assert [bool(cluster.committed(each)) for each in greedy] == [True] * 10 + [False] * 4
+        assert [bool(cluster.committed(each)) for each in others] == [True] * 6 + [False] * 2
+
+
+def test_the_bound_on_bytes_is_for_what_waits_now(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1000)
+    for _ in range(10):
+        request_ids = [cluster.update(cluster.leader().id, bytes(400)) for _ in range(2)]
+        cluster.run(0.1)
+        assert all(map(cluster.committed, request_ids))
+    assert "too many uncommitted updates" not in cluster.leader().running.dropped

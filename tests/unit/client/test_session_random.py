@@ -1,0 +1,198 @@
+"""The client with peers and links that fail at random, in virtual time: nothing is lost, applied twice, or hangs."""
+
+from __future__ import annotations
+
+import random
+import statistics
+
+import pytest
+
+from support.session_driver import GRACE_S, Sink
+from support.simulated_client import ClusterWithClient
+from zmqraft.client.session.entries_request import EntriesRequest, item_size
+from zmqraft.client.session.requests import UpdateRequest
+from zmqraft.client.session.subscription import Subscription
+from zmqraft.errors import RequestTimeoutError
+from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
+from zmqraft.testing.simulator.cluster import SECRET
+from zmqraft.testing.simulator.invariants import Fingerprint, fingerprints
+
+RUNS = range(4)
+
+
+def disturb(cluster: ClusterWithClient, rng: random.Random) -> None:
+    """Cause a random fault, or repair one."""
+    one = rng.choice(cluster.ids)
+    match rng.randrange(8):
+        case 0 if cluster.peers[one].engine is not None:
+            cluster.kill(one)
+        case 1:
+            cluster.partition([one])  # it may still lead, and accepts updates, but commits nothing
+        case 2:
+            cluster.peers[one].paused_until = cluster.now + rng.choice((0.1, 1.0, 3.0))
+        case 3:
+            cluster.network.loss = rng.choice((0.01, 0.1, 0.5))
+        case 4:
+            cluster.session.look_for_leader(cluster.now)
+        case 5:
+            for _ in range(3):
+                cluster.session.receive([rng.randbytes(rng.choice((0, 1, 4, 12)))], cluster.now)
+        case _:
+            heal(cluster)
+
+
+def heal(cluster: ClusterWithClient) -> None:
+    cluster.network.loss = 0.0
+    cluster.heal()
+    for peer in cluster.peers.values():
+        peer.paused_until = 0.0
+        if peer.engine is None:
+            cluster.start(peer.id)
+
+
+def entries_of(items: list[EntriesItem]) -> list[Fingerprint]:
+    return [entry for item in items if isinstance(item, EntryBatch) for entry in fingerprints(item)]
+
+
+@pytest.mark.parametrize("number", RUNS)
+def test_updates_get_into_the_log_once_and_all_of_them(number: int, seed: int) -> None:
+    rng = random.Random(f"updates {seed} {number}")
+    cluster = ClusterWithClient(rng.randrange(2**32))
+    lasting: list[tuple[UpdateRequest, Sink]] = []
+    others: list[tuple[UpdateRequest, Sink, bool]] = []
+    many: list[tuple[bytes, Sink]] = []
+    for _ in range(80):
+        for _ in range(rng.choice((0, 1, 5))):
+            if rng.random() < 0.3:
+                request, sink = cluster.update(deadline=cluster.now + rng.uniform(0.01, 3))
+                others.append((request, sink, rng.random() < 0.5 and cluster.session.cancel(request)))
+            elif rng.random() < 0.4:
+                many += cluster.update_many(rng.randint(2, 5))
+            else:
+                lasting.append(cluster.update())
+                if rng.random() < 0.1:
+                    lasting.append(cluster.update(lasting[-1][0].id))
+        if rng.random() < 0.2:
+            disturb(cluster, rng)
+        cluster.run(rng.choice((0.0, 0.01, 0.1, 0.5)))
+    heal(cluster)
+    cluster.run_until(lambda: cluster.session.request_count == 0, what="the end of all requests")
+    indexes = cluster.invariants.indexes
+    assert [sink.result for _, sink in lasting] == [indexes[request.id] for request, _ in lasting]
+    assert [sink.result for _, sink in many] == [indexes[request_id] for request_id, _ in many]
+    for request, sink, cancelled in others:
+        if cancelled:
+            assert sink.pending
+        elif not isinstance(sink.result, RequestTimeoutError):
+            assert sink.result == indexes[request.id]
+    cluster.run(10)
+    assert cluster.session.next_time() is None
+
+
+@pytest.mark.parametrize("number", RUNS)
+def test_a_stream_brings_every_entry_once(number: int, seed: int) -> None:
+    rng = random.Random(f"stream {seed} {number}")
+    cluster = ClusterWithClient(rng.randrange(2**32))
+    for _ in range(rng.randrange(300)):
+        cluster.update()
+    cluster.run(0.0)
+    cluster.run_until(lambda: cluster.session.request_count == 0, what="the end of all requests")
+    length = len(cluster.invariants.committed)
+    sink = Sink()
+    previous, count = rng.randrange(length + 1), rng.choice((None, rng.randrange(1, 400)))
+    request = EntriesRequest(SECRET, EntriesFlow(previous, count), sink)
+    cluster.session.start(request, cluster.now)
+    taken = 0
+    for step in range(1000):
+        if not sink.pending and taken == len(sink.items):
+            break
+        if step < 100 and rng.random() < 0.2:
+            disturb(cluster, rng)
+        elif step == 100:
+            heal(cluster)
+        cluster.run(rng.choice((0.0, 0.01, 0.1)))
+        while taken < len(sink.items) and rng.random() < 0.8:
+            taken += 1
+            request.consumed(cluster.session, cluster.now)
+        assert len(sink.items) - taken <= 8
+    assert sink.result is None
+    entries = entries_of(sink.items)
+    assert entries == cluster.invariants.committed[previous : previous + len(entries)]
+    # There may be more entries now, because there may be other leaders.
+    assert min(length - previous, count or length) <= len(entries) <= (count or len(cluster.invariants.committed))
+
+
+class _Consumer:
+    """Consumes the items of a subscription at random times."""
+
+    def __init__(self, cluster: ClusterWithClient, rng: random.Random) -> None:
+        self.cluster = cluster
+        self.rng = rng
+        self.items: list[EntriesItem] = []
+        self.taken = 0
+
+    def put(self, item: EntriesItem, /) -> None:
+        self.items.append(item)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        raise AssertionError(exception)
+
+    def take(self, eagerness: float) -> None:
+        assert self.cluster.subscription is not None
+        while self.taken < len(self.items) and self.rng.random() < eagerness:
+            self.cluster.subscription.consumed(item_size(self.items[self.taken]), self.cluster.now)
+            self.taken += 1
+
+
+@pytest.mark.parametrize("number", RUNS)
+def test_a_subscriber_gets_every_entry_once(number: int, seed: int) -> None:
+    rng = random.Random(f"subscriber {seed} {number}")
+    cluster = ClusterWithClient(rng.randrange(2**32))
+    consumer = _Consumer(cluster, rng)
+    for _ in range(rng.randrange(50)):
+        cluster.update()
+    cluster.run(2.0)
+    last_index = rng.randrange(len(cluster.invariants.committed) + 1)
+    size = rng.choice((500, 5000, 1 << 20))
+    cluster.subscription = Subscription(
+        cluster.session,
+        consumer,
+        last_index=last_index,
+        silence_s=1.0,
+        retry_delay_s=GRACE_S,
+        buffer_size_max=size,
+    )
+    for _ in range(60):
+        for _ in range(rng.choice((0, 1, 5))):
+            cluster.update()
+        if rng.random() < 0.2:
+            disturb(cluster, rng)
+        cluster.run(rng.choice((0.0, 0.01, 0.1, 0.5)))
+        consumer.take(0.8)
+        assert sum(item_size(item) for item in consumer.items[consumer.taken : -1]) < size
+    heal(cluster)
+    while cluster.session.request_count or not cluster.subscription.is_fresh:
+        cluster.run(0.1)
+        consumer.take(1)
+    assert entries_of(consumer.items) == cluster.invariants.committed[last_index:]
+
+
+def test_a_lost_leader_is_replaced_for_clients_within_300_ms(seed: int) -> None:
+    """Both the election and the search of the client take a part of this time."""
+    cluster = ClusterWithClient(seed)
+    times = []
+    for _ in range(15):
+        _, sink = cluster.update()
+        cluster.run(2)
+        assert not sink.pending
+        leader = cluster.leader()
+        assert leader is not None
+        cluster.kill(leader.id)
+        lost_at = cluster.now
+        _, sink = cluster.update()
+        cluster.run(0)
+        cluster.run_until(lambda: not sink.pending)  # noqa: B023
+        times.append(cluster.now - lost_at)
+        cluster.start(leader.id)
+    assert statistics.median(times) < 0.3

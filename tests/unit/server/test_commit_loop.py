@@ -1,0 +1,547 @@
+"""The commit loop and the socket functions, with examples and with random operations that compare the twins."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from random import Random
+from types import ModuleType
+from typing import Any
+
+import pytest
+import zmq
+
+from support.builds import COMPILED, PURE, twin
+from support.hostile import hostile_messages
+from support.outcomes import outcome
+from support.virtual_cluster import SECRET as VIRTUAL_SECRET
+from support.virtual_cluster import VirtualCluster
+from zmqraft.constants import UPDATES
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_entry, new_request_id
+from zmqraft.protocol.packing import pack_updates
+from zmqraft.protocol.zmq_io import send_message
+from zmqraft.server.engine.clients import requests as client_requests
+from zmqraft.storage.request_index import RequestIndex
+
+SECRET = b"secret"
+NOW = 1_800_000_000
+OPERATIONS = 110_000
+#: The largest message that `Intake.drain` returns whole.
+SIZE_MAX = 64 * 1024 * 1024
+
+
+@pytest.fixture(scope="session")
+def loop(build: str) -> ModuleType:
+    return twin("commit_loop", build)
+
+
+@pytest.fixture(scope="session")
+def zmq_io(build: str) -> ModuleType:
+    return twin("zmq_io", build)
+
+
+class Sockets:
+    """A ROUTER and a DEALER, connected to each other."""
+
+    def __init__(self, identity: bytes | None = None) -> None:
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.router = self.context.socket(zmq.ROUTER)
+        self.dealer = self.context.socket(zmq.DEALER)
+        for socket in (self.router, self.dealer):
+            socket.linger = 0
+            socket.sndhwm = socket.rcvhwm = 0
+            socket.rcvtimeo = 10_000
+        if identity is not None:
+            self.dealer.setsockopt(zmq.ROUTING_ID, identity)
+        self.router.bind("inproc://router")
+        self.dealer.connect("inproc://router")
+
+    def close(self) -> None:
+        self.dealer.close()
+        self.router.close()
+        self.context.term()
+
+
+@pytest.fixture
+def sockets() -> Iterator[Sockets]:
+    pair = Sockets(b"12345")
+    yield pair
+    pair.close()
+
+
+class Leader:
+    """The three parts of the commit loop, connected as in an engine."""
+
+    def __init__(self, loop: ModuleType, index: RequestIndex | None = None) -> None:
+        self.known: dict[bytes, int] = {}
+        self.loop = loop
+        self.replies = loop.ReplyQueue()
+        self.waiting = loop.WaitingUpdates()
+        self.intake = loop.Intake(SECRET, 1000, self.waiting, self.known.get if index is None else index.find)
+
+    def open(self, term: int = 7, first_index: int = 1, **changes: Any) -> None:
+        limits = {"after_seconds": NOW - 100.0, "before_seconds": NOW + 100.0, "room_count": 100, "room_size": 10_000}
+        self.intake.open(term, first_index, **(limits | changes))
+
+    def add(self, message: list[bytes]) -> None:
+        self.intake.add(message[0], message[1], message[4])
+
+    def taken(self) -> list[LogEntry]:
+        batch = self.intake.take()
+        return list(batch) if batch is not None else []
+
+
+def update(request_id: bytes | None = None, data: bytes = b"data", identity: bytes = b"12345") -> list[bytes]:
+    return [identity, request_id or new_request_id(NOW), b"=", SECRET, data]
+
+
+def test_a_new_update_becomes_the_next_entry(loop: ModuleType) -> None:
+    leader = Leader(loop)
+    leader.open(7, 11)
+    first, second = update(), update(data=b"more")
+    leader.add(first)
+    leader.add(second)
+    assert leader.intake.find(second[1]) == 12
+    assert leader.taken() == [
+        LogEntry(11, 7, EntryType.STATE, first[1], b"data"),
+        LogEntry(12, 7, EntryType.STATE, second[1], b"more"),
+    ]
+    assert leader.intake.find(second[1]) is None
+    assert leader.intake.take() is None
+    assert (len(leader.waiting), leader.waiting.size) == (2, 8)
+    leader.waiting.applied(1, 12, leader.replies)
+    assert list(leader.replies) == [[b"12345", first[1], b"\1", b"\x0b"], [b"12345", second[1], b"\1", b"\x0c"]]
+    assert (len(leader.waiting), leader.waiting.size) == (0, 0)
+
+
+def test_what_was_taken_stays_only_for_the_same_term_and_index(loop: ModuleType) -> None:
+    leader = Leader(loop)
+    leader.open(7, 11)
+    leader.add(update())
+    leader.open(7, 11)
+    leader.add(update())
+    assert [entry.index for entry in leader.taken()] == [11, 12]
+    leader.open(7, 13)
+    leader.add(update())
+    leader.open(8, 13)
+    assert leader.taken() == []
+    leader.add(update())
+    leader.intake.close()
+    leader.open(8, 13)
+    assert leader.taken() == []
+
+
+def test_many_ids_in_one_batch(loop: ModuleType) -> None:
+    leader = Leader(loop)
+    leader.open(room_count=10_000, room_size=10**9)
+    ids = [new_request_id(NOW) for _ in range(5000)]
+    for request_id in ids:
+        leader.add(update(request_id))
+    assert [leader.intake.find(request_id) for request_id in ids] == list(range(1, 5001))
+    assert [entry.request_id for entry in leader.taken()] == ids
+    leader.waiting.applied(1, 5000, leader.replies)
+    assert [reply[1] for reply in leader.replies] == ids
+
+
+def test_who_asks_again_replaces_who_asked_before(loop: ModuleType) -> None:
+    waiting, replies = loop.WaitingUpdates(), loop.ReplyQueue()
+    request_id = new_request_id(NOW)
+    waiting.add(5, b"old", request_id, 100)
+    waiting.add(5, b"new", request_id, 7)
+    assert (len(waiting), waiting.size) == (1, 100)
+    waiting.applied(5, 5, replies)
+    waiting.applied(5, 5, replies)
+    assert list(replies) == [[b"new", request_id, b"\1", b"\5"]]
+
+
+@pytest.mark.parametrize(
+    ("index", "packed"),
+    [
+        (1, "01"), (127, "7f"), (128, "cc80"), (255, "ccff"), (256, "cd0100"), (65535, "cdffff"),
+        (65536, "ce00010000"), (2**31 - 1, "ce7fffffff"), (2**31, "cb41e0000000000000"),
+        (2**53 - 1, "cb433fffffffffffff"),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("identity", [b"12345", b"an identity that is longer than what libzmq makes"])
+def test_indexes_are_packed_as_node_does(loop: ModuleType, index: int, packed: str, identity: bytes) -> None:
+    waiting, replies = loop.WaitingUpdates(), loop.ReplyQueue()
+    request_id = new_request_id(NOW)
+    waiting.add(index, identity, request_id, 1)
+    waiting.applied(index, index, replies)
+    assert list(replies) == [[identity, request_id, b"\1", bytes.fromhex(packed)]]
+
+
+def test_everything_comes_out_of_the_sockets(loop: ModuleType, sockets: Sockets) -> None:
+    intake = Leader(loop).intake
+    entries = [encode_entry(bytes(12), 2, 3, b"\xc0"), encode_entry(new_request_id(NOW), 0, 4, bytes(500))]
+    append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
+    messages = [
+        update()[1:],
+        [*append, *entries],
+        append,
+        [*append, entries[0], b"no entry", entries[1]],
+        [b"\2", b"^", SECRET],
+        [b"\3", b"mine", SECRET, *[b"%d" % number for number in range(20)]],
+        [b""],
+    ]
+    for message in messages:
+        sockets.dealer.send_multipart(message)
+    others: list[Any] = []
+    while len(others) < len(messages):
+        others += intake.drain(sockets.router, 3, SIZE_MAX)
+    assert intake.drain(sockets.router, 3, SIZE_MAX) == []
+    assert others == [
+        ([b"12345", *messages[0]], None),
+        ([b"12345", *append], EntryBatch.from_frames(0, entries)),
+        ([b"12345", *append], None),
+        ([b"12345", *messages[3]], None),
+        ([b"12345", *messages[4]], None),
+        ([b"12345", *messages[5]], None),
+        ([b"12345", b""], None),
+    ]
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_the_compiled_intake_takes_new_updates_out_of_the_socket(build: str, sockets: Sockets) -> None:
+    leader = Leader(twin("commit_loop", build))
+    leader.open()
+    new, known, longer = update(), update(), [*update(), b"", b"surplus", b"", b"", b"", b""]
+    leader.known[known[1]] = 5
+    for message in (new, known, new, longer):
+        sockets.dealer.send_multipart(message[1:])
+    others: list[Any] = []
+    while len(others) < 2:
+        others += leader.intake.drain(sockets.router, 3, SIZE_MAX)
+    leader.intake.drain(sockets.router, 3, SIZE_MAX)
+    assert others == [(known, None), (new, None)]
+    assert [entry.request_id for entry in leader.taken()] == [new[1], longer[1]]
+
+
+def test_a_turn_takes_a_limited_number_of_updates_however_they_come(loop: ModuleType, sockets: Sockets) -> None:
+    """So a client with many in each message holds up neither heartbeats nor other clients."""
+    leader = Leader(loop)
+    leader.open()
+    ids = [new_request_id(NOW) for _ in range(40)]
+    for first in range(0, 40, 10):
+        updates = [(request_id, b"data") for request_id in ids[first : first + 10]]
+        sockets.dealer.send_multipart([new_request_id(NOW), UPDATES, SECRET, *pack_updates(updates)])
+    for handled in (2, 2, 0):
+        others = leader.intake.drain(sockets.router, 15, SIZE_MAX)
+        assert len(others) + len(leader.taken()) // 10 == handled
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_updates_stay_in_order_if_some_of_them_are_known(build: str, sockets: Sockets) -> None:
+    """After an election, a client repeats all its messages, and the new leader may have the beginning of one."""
+    leader = Leader(twin("commit_loop", build))
+    leader.open()
+    ids = [new_request_id(NOW) for _ in range(6)]
+    leader.known[ids[0]] = 5
+    for some in (ids[:3], ids[3:]):
+        sockets.dealer.send_multipart(
+            [new_request_id(NOW), UPDATES, SECRET, *pack_updates((each, b"x") for each in some)]
+        )
+    others: list[Any] = []
+    taken: list[bytes] = []
+    while ids[-1] not in taken:
+        others += leader.intake.drain(sockets.router, 100, SIZE_MAX)
+        taken += [entry.request_id for entry in leader.taken()]
+    assert taken == ids[1:]
+    assert len(others) == 1
+
+
+def test_messages_that_are_not_taken_come_out_a_few_at_a_time(loop: ModuleType, sockets: Sockets) -> None:
+    """However many messages wait, and however large they are, they never have to fit into memory at once."""
+    data = bytes(8 * 1024 * 1024)
+    messages = [
+        [b"\1", b"^", SECRET, data],
+        [new_request_id(NOW), b"=", SECRET, data],
+        [b"\2", b"mine", SECRET, *[data] * 5],
+        [b"\3", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08", encode_entry(new_request_id(NOW), 0, 4, data)],
+        [b"\4", b"^", SECRET],
+        [b"\5", b"^", SECRET, data],
+    ]
+    leader = Leader(loop)
+    leader.open()
+    for message in messages:
+        sockets.dealer.send_multipart(message)
+    drained = [[frames[1] for frames, _ in leader.intake.drain(sockets.router, 100, SIZE_MAX)] for _ in range(4)]
+    assert drained == [[messages[0][0], messages[1][0]], [b"\2"], [b"\3", b"\4", b"\5"], []]
+
+
+def test_messages_are_cut_off_where_they_are_too_large(loop: ModuleType, sockets: Sockets) -> None:
+    """A message without the right secret is cut after its fifth frame. One above the limit is cut after its first."""
+    head = [b"\1", b"mine", SECRET]
+    append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
+    entry = encode_entry(new_request_id(NOW), 0, 4, bytes(80))
+    empty = [b""] * 50_000
+    messages = [
+        [*head, bytes(900)],
+        [*head, bytes(1000)],
+        [*head, *[bytes(100)] * 10],
+        [*head, *empty],
+        empty,
+        [b"\1", b"=", b"wrong", *empty],
+        [*append, *[entry] * 8],
+        [*append, *[entry] * 10],
+        [b"\2", b"^", SECRET],
+    ]
+    for message in messages:
+        sockets.dealer.send_multipart(message)
+    leader = Leader(loop)
+    others: list[Any] = []
+    while len(others) < len(messages):
+        others += leader.intake.drain(sockets.router, 100, 1000)
+    assert others == [
+        ([b"12345", *messages[0]], None),
+        ([b"12345"], None),
+        ([b"12345"], None),
+        ([b"12345"], None),
+        ([b"12345", b"", b"", b"", b""], None),
+        ([b"12345", *messages[5][:4]], None),
+        ([b"12345", *append], EntryBatch.from_frames(0, [entry] * 8)),
+        ([b"12345"], None),
+        ([b"12345", *messages[8]], None),
+    ]
+
+
+def test_a_huge_message_is_skipped_in_several_turns(loop: ModuleType, sockets: Sockets) -> None:
+    """The turn ends before the message does, so a leader's heartbeats continue."""
+    sockets.dealer.send_multipart([b"\1", b"mine", b"wrong", *[b""] * 600_000])
+    sockets.dealer.send_multipart([b"\2", b"^", SECRET])
+    intake = Leader(loop).intake
+    assert intake.drain(sockets.router, 100, SIZE_MAX) == [([b"12345", b"\1", b"mine", b"wrong", b""], None)]
+    assert intake.is_skipping
+    assert intake.drain(sockets.router, 100, SIZE_MAX) == []
+    while intake.is_skipping:
+        others = intake.drain(sockets.router, 100, SIZE_MAX)
+    assert others == [([b"12345", b"\2", b"^", SECRET], None)]
+
+
+def test_a_flood_of_clients_without_the_secret_is_only_counted(loop: ModuleType, sockets: Sockets) -> None:
+    """Messages without the secret must not cost more than reading them."""
+    strangers = [[b"\1", b"^", b"wrong"], [b""], [b"\1", b"^"], [new_request_id(NOW), b"=", b"", b"data"]]
+    for _ in range(100):
+        for message in (*strangers, [b"\1", b"^", SECRET]):
+            sockets.dealer.send_multipart(message)
+    intake = Leader(loop).intake
+    others = intake.drain(sockets.router, 1000, SIZE_MAX)
+    assert [frames[1:] for frames, _ in others[:5]] == [*strangers, [b"\1", b"^", SECRET]]
+    assert len(others) == 16 + 100
+    assert intake.flood_count == 400 - 16
+    assert intake.drain(sockets.router, 1000, SIZE_MAX) == []
+    assert intake.flood_count == 0
+
+
+def test_connections_are_known_by_the_secret(loop: ModuleType) -> None:
+    """Each connection that has sent it is reported once. One that floods the peer without it can be cut."""
+    intake, known = Leader(loop).intake, []
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        port = router.bind_to_random_port("tcp://127.0.0.1")
+        dealers = [context.socket(zmq.DEALER) for _ in range(2)]
+        for dealer in dealers:
+            dealer.connect(f"tcp://127.0.0.1:{port}")
+            for secret in (b"wrong", *[SECRET] * 10):
+                dealer.send_multipart([b"\1", b"^", secret])
+        missing = 22
+        while missing:
+            missing -= len(intake.drain(router, 3, SIZE_MAX))
+            known += intake.newcomers
+            assert intake.flood_source == -1
+        assert len({*known}) == len(known) == 2
+        while intake.flood_source == -1:
+            for _ in range(100):
+                dealer.send_multipart([b"\1", b"^", b"wrong"])
+            intake.drain(router, 1000, SIZE_MAX)
+            assert intake.newcomers == []
+        assert intake.flood_source in [descriptor for _, descriptor in known]
+        for dealer in dealers:
+            dealer.close(0)
+
+
+def test_messages_that_a_key_does_not_allow_are_set_apart(loop: ModuleType, sockets: Sockets) -> None:
+    """Connections within a process have no keys, so only the type decides here."""
+    leader, asked = Leader(loop), []
+    leader.open()
+    messages = [update()[1:], [b"\1", b"^", SECRET], update()[1:], [b"\2", b"mine", SECRET, *[b""] * 20], [b"\3", b"^"]]
+    for message in messages:
+        sockets.dealer.send_multipart(message)
+
+    def allows(key: str, message_type: bytes, frame_count: int) -> bool:
+        asked.append((key, message_type, frame_count))
+        return message_type == b"^"
+
+    others = leader.intake.drain(sockets.router, 100, SIZE_MAX, allows)
+    # The last message does not have the secret.
+    assert others == [([b"12345", *messages[1]], None), ([b"12345", *messages[4]], None)]
+    assert asked == [("", b"=", 5), ("", b"^", 4), ("", b"=", 5), ("", b"mine", 9)]
+    denied = [
+        ("", 5, [b"12345", *messages[0][:2]]),
+        ("", 5, [b"12345", *messages[2][:2]]),
+        ("", 9, [b"12345", b"\2", b"mine"]),
+    ]
+    assert leader.intake.denied == denied
+    assert leader.taken() == []
+    assert leader.intake.drain(sockets.router, 100, SIZE_MAX, allows) == leader.intake.denied == []
+
+
+def test_replies_go_out_in_order(loop: ModuleType, sockets: Sockets) -> None:
+    sockets.dealer.send(b"hello")
+    sockets.router.recv_multipart()
+    replies, waiting = loop.ReplyQueue(), loop.WaitingUpdates()
+    ids = [new_request_id(NOW) for _ in range(4)]
+    for index, request_id in enumerate(ids, 1):
+        waiting.add(index, b"12345" if index != 3 else b"who is that", request_id, 1)
+    waiting.accepted(1, 4, replies)
+    replies.append([b"12345", b"\1", b"in between"])
+    waiting.applied(1, 3, replies)
+    entries = EntryBatch.from_frames(5, [encode_entry(request_id, 0, 1, b"data") for request_id in ids])
+    replies.append([b"12345", b"\3", b"with entries"], entries)
+    replies.extend([[b"12345", b"\2", b"at the end"]])
+    expected = [[request_id, b"\1"] for request_id in (ids[0], ids[1], ids[3])]
+    expected += [[b"\1", b"in between"], [ids[0], b"\1", b"\1"], [ids[1], b"\1", b"\2"]]
+    expected += [[b"\3", b"with entries", *entries.frames()], [b"\2", b"at the end"]]
+    assert len(replies) == 4 + 1 + 3 + 1 + 1
+    assert [list(frames)[1:] for frames in replies if frames[0] == b"12345"] == expected
+    replies.flush(sockets.router, send_message)
+    assert len(replies) == 0
+    assert [sockets.dealer.recv_multipart() for _ in expected] == expected
+
+
+def test_messages_with_entries_are_sent_whole(zmq_io: ModuleType, sockets: Sockets) -> None:
+    entries = EntryBatch.from_frames(5, [encode_entry(new_request_id(), 0, 1, bytes(size)) for size in (1, 33, 5000)])
+    for batch in (entries, entries.slice(6, 7), EntryBatch.empty(1), None):
+        assert zmq_io.send_message(sockets.dealer, [b"\1", b"", b"x" * 100], batch)
+        expected = [b"\1", b"", b"x" * 100, *(batch.frames() if batch is not None else [])]
+        assert sockets.router.recv_multipart()[1:] == expected
+        assert zmq_io.send_message(sockets.dealer, [b"\1", b"", b"x" * 100], batch, more=True)
+        assert zmq_io.send_message(sockets.dealer, [b"the end"])
+        assert sockets.router.recv_multipart()[1:] == [*expected, b"the end"]
+
+
+def test_a_message_without_room_is_not_sent_at_all(zmq_io: ModuleType) -> None:
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
+        dealer.sndhwm = 1
+        router.rcvhwm = 1
+        dealer.linger = router.linger = 0
+        router.rcvtimeo = 10_000
+        dealer.connect("inproc://room")
+        sent = 0
+        while zmq_io.send_message(dealer, [b"%d" % sent, b"second frame"]):
+            sent += 1
+            assert sent < 100
+        router.bind("inproc://room")
+        for number in range(sent):
+            assert router.recv_multipart()[1:] == [b"%d" % number, b"second frame"]
+        assert zmq_io.receive_messages(router, 10) == []
+
+
+def test_at_most_so_many_messages_are_received(zmq_io: ModuleType, sockets: Sockets) -> None:
+    for number in range(5):
+        sockets.dealer.send_multipart([b"%d" % number, b""])
+    received: list[list[bytes]] = []
+    while len(received) < 5:
+        more = zmq_io.receive_messages(sockets.router, 2)
+        assert len(more) <= 2
+        received += more
+    assert received == [[b"12345", b"%d" % number, b""] for number in range(5)]
+    assert zmq_io.receive_messages(sockets.router, 2) == []
+
+
+def test_a_closed_socket_is_an_error(zmq_io: ModuleType, loop: ModuleType) -> None:
+    pair = Sockets()
+    pair.close()
+    with pytest.raises(zmq.ZMQError):
+        zmq_io.receive_messages(pair.router, 1)
+    with pytest.raises(zmq.ZMQError):
+        zmq_io.send_message(pair.dealer, [b"x"])
+    with pytest.raises(zmq.ZMQError):
+        Leader(loop).intake.drain(pair.router, 1, SIZE_MAX)
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_both_twins_do_the_same(build: str, seed: int) -> None:
+    """After each random operation, both twins are in the same state."""
+    random = Random(seed)
+    leaders = [Leader(twin("commit_loop", PURE)), Leader(twin("commit_loop", build))]
+    term, last_index, applied = 1, 0, 0
+    for number in range(OPERATIONS):
+        action = random.choices(
+            ("update", "take", "applied", "open", "close", "accepted", "refuse", "wait", "find"),
+            (50, 6, 10, 6, 1, 2, 0.3, 2, 2),
+        )[0]
+        identity = random.randbytes(random.choice((5, 5, 5, 5, 1, 17, 18, 19, 255)))
+        request_id = random.randbytes(random.choice((12, 12, 12, 12, 12, 12, 11)))
+        data = random.randbytes(random.choice((1, 10, 100, 1000, 0)))
+        term += action == "open" and random.random() < 0.3
+        first = random.randint(max(1, applied - 3), last_index + 2)
+        last = random.randint(first, last_index + 5)
+        actions: dict[str, Callable[[Leader], Any]] = {
+            "update": lambda leader: leader.intake.add(identity, request_id, data),  # noqa: B023
+            "take": lambda leader: leader.taken(),
+            "applied": lambda leader: leader.waiting.applied(first, last, leader.replies),  # noqa: B023
+            "accepted": lambda leader: leader.waiting.accepted(first, last, leader.replies),  # noqa: B023
+            "refuse": lambda leader: leader.waiting.refuse_all([b"", b"\xc0"], leader.replies),
+            "open": lambda leader: leader.open(term, last_index + 1),  # noqa: B023
+            "close": lambda leader: leader.intake.close(),
+            "wait": lambda leader: leader.waiting.add(first, identity, request_id, 9),  # noqa: B023
+            "find": lambda leader: leader.intake.find(request_id),  # noqa: B023
+        }
+        results = [outcome(lambda: actions[action](leader)) for leader in leaders]  # noqa: B023
+        assert results[0] == results[1], f"operation {number} of seed {seed}: {action}"
+        if action == "take" and (batch := leaders[0].taken()):
+            last_index = batch[-1].index
+        elif action == "applied":
+            applied = max(applied, last)
+        assert len({(len(leader.waiting), leader.waiting.size, len(leader.replies)) for leader in leaders}) == 1, action
+        if random.random() < 0.05:
+            assert list(leaders[0].replies) == list(leaders[1].replies)
+            for leader in leaders:
+                leader.replies = leader.loop.ReplyQueue()
+
+
+def test_an_update_is_admitted_alike_whether_it_is_offered_to_the_intake_or_not(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The compiled intake takes only what `ClientRequests` would take as well, and with the same result."""
+    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 5000)
+    random = Random(seed)
+    clusters = [VirtualCluster(1, seed, max_log_entry_data_size=1000) for _ in range(2)]
+    for cluster in clusters:
+        cluster.limits.uncommitted_count_max, cluster.limits.crowded_count_min = 20, 10
+        cluster.start()
+        cluster.leader()
+    hostile = hostile_messages(seed, 3000, VIRTUAL_SECRET)
+    seen = [new_request_id(clusters[0].wall)]
+    for number in range(3000):
+        if random.random() < 0.3:
+            frames = next(hostile)
+        else:
+            age_s = random.choice((0, 0, 0, 0, 0, 9, 7.8, 7.7, -0.2, -0.3)) * 3600
+            fresh = random.random() < 0.8
+            seen.append(new_request_id(clusters[0].wall - age_s) if fresh else random.choice(seen[-50:]))
+            frames = [seen[-1], b"=", VIRTUAL_SECRET, bytes(random.choice((1, 1, 10, 100, 1000, 1001, 0)))]
+            if random.random() < 0.3:
+                known = random.choices(seen[-50:], k=random.choice((0, 0, 0, 1, 3)))
+                new = [new_request_id(clusters[0].wall - age_s) for _ in range(random.choice((1, 1, 4)))]
+                seen += new
+                frames = [
+                    seen[-1],
+                    UPDATES,
+                    VIRTUAL_SECRET,
+                    *pack_updates((each, frames[3] or b"x") for each in known + new),
+                ]
+        frames = [random.choice((b"client", b"1", b"2", b"3", b"4", b"5", b"6")), *frames]
+        offered, admitted = (cluster.peers["1"].running for cluster in clusters)
+        offered.receive(frames, clusters[0].now, clusters[0].wall)
+        admitted.open_intake(clusters[1].now, clusters[1].wall)
+        admitted.receive_other(frames, None, clusters[1].now)
+        if number % 50 == 0:
+            for cluster in clusters:
+                cluster.peers["1"].wake()
+                cluster.run(0.01)
+            assert offered.dropped == admitted.dropped
+            assert clusters[0].client_replies == clusters[1].client_replies
+    assert clusters[0].peers["1"].entries() == clusters[1].peers["1"].entries()
+    assert clusters[0].peers["1"].log.last_index > 300
+    assert offered.dropped["too many uncommitted updates"] > 0
+    assert offered.dropped["too many uncommitted updates of a client"] > 0

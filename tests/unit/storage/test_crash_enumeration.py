@@ -1,0 +1,424 @@
+"""Open every disk that a crash could leave: nothing acknowledged is lost, and the log can be continued.
+
+`support.crashes` lists the possible disks. If there are too many, ``--seed`` determines which are tried.
+
+    ZMQRAFT_CRASH_STATES=200000 pytest tests/unit/storage/test_crash_enumeration.py -s
+
+tries about that many (default: 4,000), and prints how many there were.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from support.crash_scenarios import (
+    PEERS,
+    change_scenario,
+    finish_scenario,
+    install_scenario,
+    mending_scenario,
+    open_log,
+    open_state,
+    snapshot_data,
+)
+from support.crashes import Crashes, Scenario
+from support.logs import ToldOfLog, forget_requests, read_all
+from zmqraft.api import SnapshotContext
+from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
+from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence
+from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
+
+STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "2000"))
+
+
+# --- the log ---------------------------------------------------------------------------------------------------------
+
+
+def log_scenario(
+    capacity: int,
+    before: Callable[[FileLog, ToldOfLog], None],
+    workload: Callable[[FileLog, ToldOfLog], None],
+    *,
+    closed: bool = False,
+    torn: int | None = None,
+    cut_after: int | None = None,
+    data_size_max: int = INDEX_FILE_DATA_SIZE_MAX,
+) -> Scenario:
+    """Run ``workload`` on a log that ``before`` has written.
+
+    The first process either closed the log or crashed. After a crash, the seed ``torn`` determines which unsynced
+    changes survived. With ``cut_after``, it crashed in a truncation, after this many changes.
+    """
+
+    def open_(fs: FileSystem) -> FileLog:
+        return open_log(fs, capacity, data_size_max=data_size_max)
+
+    def prepare(fs: SimulatedDisk, told: ToldOfLog) -> SimulatedDisk | None:
+        log = open_(fs)
+        before(log, told)
+        if torn is not None:
+            if torn == KILLED:
+                return fs
+            random = Random(torn)
+            items = [item for item in fs.unsynced() if item.number or torn != OFFSETS]
+            return fs.crash(item for item in items if torn == OFFSETS or random.random() < 0.7)
+        told.sync(log)
+        if cut_after is not None:
+            fs.cut_after = cut_after
+            with pytest.raises(PowerCut):
+                told.truncate_after(log, 4)
+            return fs.crash(fs.draw(Random(cut_after)))
+        if closed:
+            log.close()
+        return None
+
+    def run(fs: FileSystem, told: ToldOfLog) -> None:
+        log = open_(fs)
+        workload(log, told)
+        log.close()
+
+    def check(disk: SimulatedDisk, told: ToldOfLog) -> None:
+        log = open_(disk)
+        found = read_all(log, 100_000)
+        told.check(found)
+        told.durable = found
+        told.append(log, 3, 99, 30)
+        told.sync(log)
+        again = open_(disk.crash())
+        assert read_all(again, 100_000) == told.durable
+        again.close()
+        log.close()
+
+    return prepare, run, ToldOfLog, check
+
+
+#: As a seed: everything survives except the offsets of the first entries.
+OFFSETS = -1
+#: As a seed: only the process was killed, so everything survives, but unsynced changes are still not durable.
+KILLED = -2
+
+
+def nothing(log: FileLog, told: ToldOfLog) -> None:
+    pass
+
+
+def some(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 3, 1, 20)
+    told.sync(log)
+    told.append(log, 2, 1, 200)
+
+
+def tear(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 2, 1, 40)
+    told.sync(log)
+    told.append(log, 90, 1, 25)
+
+
+def append_one(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 1, 2, 10)
+    told.sync(log)
+
+
+def append_large_ones(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 3, 2, 300)
+    told.sync(log)
+    told.append(log, 1, 2, 1)
+    told.append(log, 1, 2, 500)
+    told.sync(log)
+
+
+def append_some(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 30, 2, 70)
+    told.sync(log)
+
+
+def append_many(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 1000, 2, 8)
+    told.sync(log)
+
+
+def append_across_files(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 20, 2, 15)
+    told.sync(log)
+    log.prepare()
+    told.append(log, 3, 2, 100)
+    told.sync(log)
+
+
+def start_files_early(log: FileLog, told: ToldOfLog) -> None:
+    """Large entries start a new file, which comes before the one that was made ahead."""
+    log.prepare()
+    told.append(log, 2, 2, 200)
+    told.sync(log)
+    log.prepare()
+    told.truncate_after(log, 5)
+    told.append(log, 2, 3)
+    log.prepare()
+    told.sync(log)
+
+
+def append_while_syncing(log: FileLog, told: ToldOfLog) -> None:
+    for _ in range(3):
+        told.append(log, 2, 2, 60)
+        known = read_all(log, 100_000)
+        finish = log.begin_sync()
+        told.append(log, 3, 2, 60)
+        assert finish is not None
+        finish()
+        told.durable = known
+        told.sync(log)
+
+
+def truncate_within_a_file(log: FileLog, told: ToldOfLog) -> None:
+    told.truncate_after(log, log.last_index - 2)
+    told.append(log, 2, 3, 40)
+    told.sync(log)
+
+
+def truncate_across_files(log: FileLog, told: ToldOfLog) -> None:
+    told.truncate_after(log, 4)
+    told.append(log, 5, 3, 40)
+    told.sync(log)
+
+
+def truncate_what_is_not_synced(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 12, 2, 40)
+    told.truncate_after(log, 9)
+    told.append(log, 1, 3, 40)
+    told.truncate_after(log, 9)
+    told.append(log, 2, 4, 140)
+    told.sync(log)
+
+
+def over_files(log: FileLog, told: ToldOfLog) -> None:
+    told.append(log, 20, 1, 30)
+
+
+# --- compaction ------------------------------------------------------------------------------------------------------
+
+
+class ToldOfCompaction(ToldOfLog):
+    """Also records the index of the current snapshot, and those of snapshots that may have replaced it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.snapshots = {0}
+
+
+def compact(log: FileLog, told: ToldOfCompaction, index: int) -> None:
+    context = SnapshotContext(PEERS[:index], index, log.packed_requests(index), 7)
+    data = snapshot_data(index)
+    snapshot = log.begin_snapshot(index, context)(data[at : at + 600] for at in range(0, len(data), 600))
+    place = log.begin_compaction(snapshot)
+    told.snapshots.add(index)
+    place()
+    told.snapshots = {index}
+    log.compact(snapshot)
+
+
+def compaction_scenario() -> Scenario:
+    """Compact twice, the second time above the remembered request ids, and delete unneeded files."""
+
+    def prepare(fs: SimulatedDisk, told: ToldOfCompaction) -> None:
+        log = open_log(fs, 8)
+        told.append(log, 20, 1, 10)
+        told.sync(log)
+        log.close()
+
+    def run(fs: FileSystem, told: ToldOfCompaction) -> None:
+        log = open_log(fs, 8)
+        compact(log, told, 3)
+        told.append(log, 4, 1, 10)
+        log.sync()
+        told.durable = [*told.durable[: log.snapshot.index], *read_all(log)]
+        compact(log, told, 18)
+        forget_requests(log, 1_700_000_000 + 19)
+        for remove in (log.begin_prune(1), log.begin_prune()):
+            assert remove is not None
+            remove()
+        assert log.begin_prune() is None
+        log.close()
+
+    def check(disk: SimulatedDisk, told: ToldOfCompaction) -> None:
+        log = open_log(disk, 8)
+        index = log.snapshot.index
+        assert index in told.snapshots
+        found = read_all(log, 100_000)
+        assert found[: len(told.durable) - index] == told.durable[index:]
+        assert log.last_index >= len(told.durable)
+        if index:
+            assert log.snapshot.read(0, 10_000) == snapshot_data(index)
+            assert log.snapshot.context.peers == PEERS[:index]
+        for entry in told.durable[18:]:
+            assert log.find_request(entry.request_id) == entry.index
+        if index < 18:
+            assert log.find_request(told.durable[0].request_id) == 1
+        waiting = log.find_snapshot()
+        if waiting is not None:
+            assert waiting.read(0, 10_000) == snapshot_data(waiting.index)
+            waiting.close()
+        if index < 18:
+            compact(log, told, 18)
+        forget_requests(log, 1_700_000_000 + 19)
+        if (remove := log.begin_prune()) is not None:
+            remove()
+        assert log.index_files()[0][1] == 16
+        told.append(log, 3, 9, 30)
+        log.sync()
+        found = read_all(log)
+        again = open_log(disk.crash(), 8)
+        assert (again.snapshot.index, read_all(again)) == (18, found)
+        again.close()
+        log.close()
+
+    return prepare, run, ToldOfCompaction, check
+
+
+# --- state files and the snapshot ------------------------------------------------------------------------------------
+
+
+def state_of(state: RaftPersistence) -> tuple[Any, ...]:
+    return state.current_term, state.voted_for, state.peers, state.peers_index
+
+
+def state_scenario(size_max: int) -> Scenario:
+    def prepare(fs: SimulatedDisk, told: list[Any]) -> None:
+        state = open_state(fs, size_max)
+        state.update_vote(1, "1")
+        told[:] = [state_of(state)]
+
+    def update(fs: FileSystem, told: list[Any]) -> None:
+        """Record the last durable values, and the values that are being stored."""
+        state = open_state(fs, size_max)
+        for term in range(2, 6):
+            told[1:] = [(term, f"peer {term}", state.peers, state.peers_index)]
+            state.update_vote(term, f"peer {term}")
+            told[:] = [state_of(state)]
+            told[1:] = [(term, f"peer {term}", PEERS[:term], term)]
+            state.update_peers(PEERS[:term] if term < 5 else PEERS, b"123456789012", term)
+            told[:] = [state_of(state)]
+        state.close()
+
+    def check(disk: SimulatedDisk, told: list[Any]) -> None:
+        state = open_state(disk, size_max)
+        values = state_of(state)
+        # In the last update, the list of peers does not match the index.
+        assert values in told or (values[3] == 5 and values[2] == PEERS)
+        state.update_vote(50, "1")
+        state.close()
+        state = open_state(disk.crash(), size_max)
+        assert state_of(state) == (50, "1", *values[2:])
+        state.close()
+
+    return prepare, update, list, check
+
+
+def applied_scenario() -> Scenario:
+    def open_applied(fs: FileSystem) -> StatePersistence:
+        return StatePersistence.open("/data/state.pers", size_max=700, fs=fs)
+
+    def prepare(fs: SimulatedDisk, told: list[int]) -> None:
+        open_applied(fs).update(1)
+
+    def update(fs: FileSystem, told: list[int]) -> None:
+        """Record the last durable index."""
+        state = open_applied(fs)
+        for index in range(2, 60):
+            state.update(index, durable=index % 7 == 0)
+            if index % 7 == 0:
+                told[:] = [index]
+        state.close()
+
+    def check(disk: SimulatedDisk, told: list[int]) -> None:
+        state = open_applied(disk)
+        assert (told or [1])[0] <= state.last_applied < 60
+        state.update(100)
+        state.close()
+        assert open_applied(disk.crash()).last_applied == 100
+
+    return prepare, update, list, check
+
+
+def snapshot_scenario() -> Scenario:
+    chunks = [b"old state" * 50, b"new state" * 200]
+
+    def prepare(fs: SimulatedDisk, told: list[int]) -> None:
+        fs.mkdir("/data")
+        fs.sync_directory("/")
+        SnapshotFile.create("/data/snap", 1, 1, [chunks[0]], fs=fs).close()
+
+    def replace(fs: FileSystem, told: list[int]) -> None:
+        SnapshotFile.create("/data/snap", 2, 1, [chunks[1][:700], chunks[1][700:]], fs=fs).close()
+        told.append(2)
+
+    def check(disk: SimulatedDisk, told: list[int]) -> None:
+        snapshot = SnapshotFile.open("/data/snap", fs=disk)
+        assert snapshot.read(0, 10_000) == chunks[snapshot.index - 1]
+        assert not told or snapshot.index == 2
+        snapshot.close()
+
+    return prepare, replace, list, check
+
+
+SCENARIOS: dict[str, Scenario] = {
+    "a new log": log_scenario(8, nothing, append_one),
+    "append one": log_scenario(64, some, append_one),
+    "append one to a closed log": log_scenario(64, some, append_one, closed=True),
+    "append large ones": log_scenario(64, some, append_large_ones),
+    "append 1000": log_scenario(2048, some, append_many),
+    "append across files": log_scenario(8, some, append_across_files),
+    "append while syncing": log_scenario(64, some, append_while_syncing),
+    "truncate within a file": log_scenario(64, some, truncate_within_a_file),
+    "truncate in tables of sectors": log_scenario(512, append_many, truncate_within_a_file),
+    "truncate across files": log_scenario(8, over_files, truncate_across_files, closed=True),
+    "truncate what is not synced": log_scenario(8, some, truncate_what_is_not_synced),
+    "start files early": log_scenario(8, some, start_files_early, data_size_max=1000),
+    **{f"open a log half truncated {at}": log_scenario(8, over_files, append_one, cut_after=at) for at in (5, 15, 25)},
+    **{f"open a torn log {seed}": log_scenario(512, tear, append_one, torn=seed) for seed in range(6)},
+    "append where offsets were lost": log_scenario(512, tear, append_large_ones, torn=OFFSETS),
+    "append after being killed": log_scenario(512, tear, append_one, torn=KILLED),
+    "state update": state_scenario(10_000),
+    "state rotation": state_scenario(400),
+    "last applied": applied_scenario(),
+    "snapshot": snapshot_scenario(),
+    "compaction": compaction_scenario(),
+    "install above the log": install_scenario(50, 3),
+    "install over a conflict": install_scenario(12, 3),
+    "install a compaction": install_scenario(12, 1),
+    "finish an installation": finish_scenario(),
+    "mend a closed log": mending_scenario(closed=True),
+    "mend a log": mending_scenario(closed=False),
+    "configuration change": change_scenario(),
+    # There are too many possible disks for this one, so it runs last and uses up the remaining share.
+    "append 30": log_scenario(64, some, append_some),
+}
+
+
+counts: dict[str, int] = {}
+
+
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_every_crash(name: str, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.ERROR)
+    scenario = SCENARIOS[name]
+    # Scenarios with few states leave their share to the later ones.
+    wanted = (STATES - sum(counts.values())) // max(len(SCENARIOS) - len(counts), 1)
+    states = 0
+    for disk, told in Crashes(scenario, max(wanted, 100), seed):
+        scenario[3](disk, told)
+        states += 1
+    counts[name] = states
+    print(f"{name}: {states} states, seed {seed}")
+
+
+def test_there_were_enough() -> None:
+    if len(counts) == len(SCENARIOS):
+        print(f"{sum(counts.values())} states")
+        assert sum(counts.values()) >= 0.9 * STATES

@@ -1,0 +1,212 @@
+"""Repairing damaged entries in a log, with each byte damaged in turn and with more damage."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from support.crash_scenarios import open_log, open_mended
+from support.logs import make_entry, random_entry, read_all
+from zmqraft.api import SnapshotContext
+from zmqraft.constants import ENTRY_HEADER_SIZE
+from zmqraft.errors import CorruptionError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.protocol.request_id import request_id_seconds
+from zmqraft.storage import IndexFile
+from zmqraft.storage.recovery.repair import find_damage, mend, term_on_disk
+from zmqraft.testing.simulator.disk import SimulatedDisk
+
+FOLDER = "/data/log/00000/00/00"
+PATHS = [f"{FOLDER}/{first:014x}.rlog" for first in (1, 32)]
+
+
+def make_log(*, closed: bool) -> tuple[SimulatedDisk, list[LogEntry]]:
+    """Write 50 entries in five units and two files. Without ``closed``, the last unit might count as torn."""
+    random = Random(5)
+    disk = SimulatedDisk()
+    log = open_log(disk, 32)
+    entries = [random_entry(random, index, 1 + index // 20) for index in range(1, 51)]
+    for first in range(0, 50, 10):
+        log.append(EntryBatch.from_entries(entries[first : first + 10]))
+        log.sync()
+    if closed:
+        log.close()
+    return disk.crash(), entries
+
+
+def test_a_damaged_block_and_other_places() -> None:
+    whole, entries = make_log(closed=True)
+    start = IndexFile.open(PATHS[0], fs=whole, writable=False).data_offset
+    random = Random(7)
+    for _ in range(20):
+        disk = whole.crash()
+        disk.put(PATHS[0], start + random.randrange(300), random.randbytes(400))
+        disk.put(PATHS[0], start + 1000, b"\xff\xff\xff")
+        disk.put(PATHS[1], start + 100, b"\xff\xff\xff")
+        runs: list[tuple[int, int]] = []
+        log = open_mended(disk, entries, 32, runs)
+        assert read_all(log) == entries
+        log.close()
+        assert len(runs) == 3
+        assert runs[0][1] - runs[0][0] > 3
+        again = open_log(disk.crash(), 32)
+        assert read_all(again) == entries
+        again.close()
+
+
+@pytest.mark.parametrize("closed", [True, False])
+@pytest.mark.parametrize("change_of", ["term", "size", "bit"])
+def test_a_log_ends_before_a_damaged_entry_that_was_never_committed(closed: bool, change_of: str) -> None:
+    """The cluster has committed another entry at its index."""
+    disk, entries = make_log(closed=closed)
+    start = IndexFile.open(PATHS[0], fs=disk, writable=False).file_offset(12)
+    disk.put(PATHS[0], start + 13, b"\xff")
+    with pytest.raises(CorruptionError, match="entry 12 at offset") as caught:
+        open_log(disk, 32)
+    damage = find_damage(caught.value, fs=disk)
+    assert damage == (PATHS[0], 12, 12)
+    own = entries[11]
+    committed = {
+        "term": LogEntry(12, own.term + 1, own.type, own.request_id, own.data),
+        "size": LogEntry(12, own.term, own.type, own.request_id, own.data + b"x"),
+        "bit": LogEntry(12, own.term, own.type, own.request_id, own.data[:-1] + bytes([own.data[-1] ^ 1])),
+    }[change_of]
+    assert not mend(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
+    log = open_log(disk.crash(), 32)
+    assert read_all(log) == entries[:11]
+    log.append(EntryBatch.from_entries([committed]))
+    log.sync()
+    assert read_all(log) == [*entries[:11], committed]
+    log.close()
+
+
+def test_an_entry_of_another_file_is_refused() -> None:
+    disk, _ = make_log(closed=True)
+    before = disk.content(PATHS[0])
+    with pytest.raises(CorruptionError, match="belongs to another file"):
+        mend(PATHS[0], EntryBatch.from_entries([make_entry(33)]), fs=disk)
+    assert disk.content(PATHS[0]) == before
+
+
+def test_what_is_not_of_an_entry_is_not_looked_for(tmp_path: str) -> None:
+    disk, _ = make_log(closed=True)
+    for error in (
+        CorruptionError("no place"),
+        CorruptionError("a snapshot", path="/data/snap", index=3),
+        CorruptionError("no index", path=PATHS[0]),
+        CorruptionError("a good entry", path=PATHS[0], index=3),
+        CorruptionError("behind the last", path=PATHS[1], index=51),
+        CorruptionError("behind the file", path=PATHS[1], index=5100),
+        CorruptionError("before the file", path=PATHS[1], index=5),
+    ):
+        assert find_damage(error, fs=disk) is None, error
+    disk.put(PATHS[0], 8, b"\xff")
+    assert find_damage(CorruptionError("the header", path=PATHS[0], index=3), fs=disk) is None
+
+
+def test_a_log_without_checksums_is_left_alone() -> None:
+    """Without checksums, the log cannot show which entries are right."""
+    disk = SimulatedDisk()
+    log = open_log(disk, 32)
+    log.append(EntryBatch.from_entries([make_entry(index) for index in range(1, 4)]))
+    log.close()
+    path = log.index_files()[0][0]
+    content = disk.content(path)
+    disk.put(path, content.index(b"CRCS"), b"OTHR")
+    file = IndexFile.open(path, fs=disk, writable=False)
+    disk.put(path, file.data_offset + 12, bytes([len(EntryType) + 9]))
+    with pytest.raises(CorruptionError, match="entry 1 at offset") as caught:
+        open_log(disk, 32)
+    assert find_damage(caught.value, fs=disk) is None
+
+
+@pytest.mark.parametrize("closed", [True, False])
+def test_what_is_damaged_below_the_snapshot_is_passed_over(closed: bool, caplog: pytest.LogCaptureFixture) -> None:
+    """Entries below the snapshot matter only for their request ids.
+
+    Ids that were lost must not be accepted as new ones.
+    """
+    whole, entries = make_log(closed=closed)
+    log = open_log(whole, 32)
+    snapshot = log.begin_snapshot(40, SnapshotContext(request_ids=log.packed_requests(40)))([b"state"])
+    log.begin_compaction(snapshot)()
+    log.compact(snapshot)
+    log.close()
+    for indexes in ((1,), (31,), (32,), (39,), (5, 6, 7, 20), range(1, 40), (40,)):
+        disk = whole.crash()
+        disk.wall_seconds += 1000
+        for index in indexes:
+            path = PATHS[index >= 32]
+            file = IndexFile.open(path, fs=disk, writable=False)
+            disk.put(path, file.file_offset(index) + 14, b"\xff")
+        caplog.clear()
+        log = open_log(disk, 32)
+        assert "below the snapshot" in caplog.text
+        assert (log.first_index, read_all(log)) == (41, entries[40:])
+        assert log.term_at(40) == entries[39].term
+        known = open_log(whole.crash(), 32)
+        for entry in entries[:40]:
+            first = known.find_request(entry.request_id)
+            if first is None or first not in indexes:
+                assert log.find_request(entry.request_id) == first
+            elif log.find_request(entry.request_id) is None:
+                assert request_id_seconds(entry.request_id) <= log.requests_forgotten_until
+        log.close()
+        known.close()
+    for index in (41, 50):
+        disk = whole.crash()
+        file = IndexFile.open(PATHS[1], fs=disk, writable=False)
+        disk.put(PATHS[1], file.file_offset(index) + 14, b"\xff")
+        with pytest.raises(CorruptionError, match=f"entry {index} at offset"):
+            open_log(disk, 32)
+
+
+def test_the_term_of_an_entry_of_a_log_that_does_not_open() -> None:
+    disk, entries = make_log(closed=True)
+    file = IndexFile.open(PATHS[0], fs=disk, writable=False)
+    disk.put(PATHS[0], file.file_offset(9) + 14, b"\xff")
+    terms = {index: term_on_disk("/data/log", index, fs=disk) for index in range(52)}
+    assert terms == {0: None, **{entry.index: entry.term for entry in entries}, 9: None, 51: None}
+    disk.put(PATHS[1], 0, b"XXXX")
+    assert term_on_disk("/data/log", 40, fs=disk) is None
+
+
+@pytest.mark.parametrize("kind", [EntryType.CHECKPOINT, EntryType.STATE])
+def test_a_flipped_bit_is_never_taken_for_a_torn_write(kind: EntryType) -> None:
+    """The last entry was acknowledged.
+
+    It has zeros up to the end of a sector, or from there on, as after a torn write.
+    """
+    probe = SimulatedDisk()
+    log = open_log(probe, 32)
+    log.append(EntryBatch.from_entries([make_entry(1)]))
+    log.sync()
+    data_offset = IndexFile.open(PATHS[0], fs=probe, writable=False).data_offset
+    last = (
+        LogEntry.checkpoint(2, 3)
+        if kind is EntryType.CHECKPOINT
+        else LogEntry(2, 3, kind, b"request-id-2", b"\1" + bytes(9))
+    )
+    # The sector ends within the zeros at the start of a checkpoint, or where those at the end of the update begin.
+    zeros_at = 8 if kind is EntryType.CHECKPOINT else 24
+    padding = -(data_offset + ENTRY_HEADER_SIZE + zeros_at) % 512
+    entries = [LogEntry(1, 1, EntryType.STATE, b"request-id-1", b"x" * padding), last]
+    whole = SimulatedDisk()
+    log = open_log(whole, 32)
+    for entry in entries:
+        log.append(EntryBatch.from_entries([entry]))
+        log.sync()
+    whole = whole.crash()
+    content = whole.content(PATHS[0])
+    file = IndexFile.open(PATHS[0], fs=whole, writable=False)
+    assert (file.file_offset(2) + zeros_at) % 512 == 0
+    slots = content.index(b"CRCS") + 28
+    places = [*range(24, 32), *range(slots, slots + 8), *range(file.file_offset(2), file.file_offset(3))]
+    for offset in places:
+        for bit in range(8):
+            disk = whole.crash()
+            disk.put(PATHS[0], offset, bytes([content[offset] ^ 1 << bit]))
+            log = open_mended(disk, entries, 32)
+            assert read_all(log) == entries, (offset, bit)
+            log.close()

@@ -1,0 +1,300 @@
+"""The request-id index, compared with a search in a plain list."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from support.builds import COMPILED, PURE, twin
+from support.logs import request_id_at
+from support.outcomes import outcome
+from zmqraft.protocol import EntryType, LogEntry
+
+
+class Twins:
+    """The request index of a build, and the entry batches that it accepts."""
+
+    def __init__(self, build: str) -> None:
+        self.RequestIndex = twin("request_index", build).RequestIndex
+        self.EntryBatch = twin("log_index", build).EntryBatch
+
+    def batch_of(self, *entries: LogEntry) -> Any:
+        return self.EntryBatch.from_entries(entries)
+
+
+@pytest.fixture
+def twins(build: str) -> Twins:
+    return Twins(build)
+
+
+TTL_S = 1000
+NOW = 1_700_000_000
+
+
+@pytest.mark.parametrize("count_max", [None, 20])
+@pytest.mark.parametrize("seed", range(8))
+def test_an_id_is_remembered_or_known_to_be_forgotten(twins: Twins, seed: int, count_max: int | None) -> None:
+    """The times in the ids may have any value, and entries may be truncated anywhere."""
+    random = Random(seed)
+    index = twins.RequestIndex(TTL_S * 1000, count_max)
+    added: list[tuple[bytes, int]] = []
+    now, last, forgotten_until = NOW, 0, 0
+    for _ in range(300):
+        now += random.choice([0, 1, 10, 100])
+        if random.random() < 0.8:
+            entries = []
+            for _ in range(random.randint(1, 8)):
+                last += 1
+                seconds = now + random.choice([0, 0, 0, 0, -3, 50, -5000, 5000, 10**8])
+                entries.append(entry(last, request_id_at(seconds, last)))
+            index.add(twins.batch_of(*entries))
+            added += [(each.request_id, each.index) for each in entries]
+        else:
+            last = random.randint(max(last - 10, 0), last)
+            index.truncate_after(last)
+            added = [(request_id, at) for request_id, at in added if at <= last]
+        assert index.forgotten_until >= forgotten_until
+        forgotten_until = index.forgotten_until
+        remembered = [(request_id, at) for request_id, at in added if index.find(request_id) == at]
+        gone = {request_id for request_id, _ in added} - {request_id for request_id, _ in remembered}
+        assert all(int.from_bytes(request_id[:4], "big") <= forgotten_until for request_id in gone)
+        assert len(index) == len(remembered)
+        assert index.packed(last) == _pack(remembered)
+
+
+def entry(index: int, request_id: bytes, entry_type: EntryType = EntryType.STATE) -> LogEntry:
+    return LogEntry(index, 1, entry_type, request_id, b"x")
+
+
+def test_the_first_index_of_an_id_counts(twins: Twins) -> None:
+    index = twins.RequestIndex()
+    request_id = request_id_at(5, 5)
+    index.add(twins.batch_of(entry(1, request_id), entry(2, request_id)))
+    index.add(twins.batch_of(entry(3, request_id)))
+    assert index.find(request_id) == 1
+    index.truncate_after(1)
+    assert index.find(request_id) == 1
+    index.truncate_after(0)
+    assert index.find(request_id) is None
+
+
+def test_what_is_not_indexed(twins: Twins) -> None:
+    index = twins.RequestIndex()
+    index.add(twins.batch_of(entry(1, bytes(12)), entry(2, request_id_at(1, 1), EntryType.CHECKPOINT)))
+    assert len(index) == 0
+    index.add(twins.batch_of(entry(3, request_id_at(1, 2), EntryType.CONFIG)))
+    assert index.find(request_id_at(1, 2)) == 3
+
+
+def add(twins: Twins, index: Any, *seconds: int) -> None:
+    """Add an entry for each of these times, in seconds after NOW."""
+    last = int.from_bytes(index.packed(2**53)[-8:], "little")
+    entries = [entry(last + number, request_id_at(NOW + each, last + number)) for number, each in enumerate(seconds, 1)]
+    index.add(twins.batch_of(*entries))
+
+
+def test_ids_are_forgotten_when_sixteen_newer_ones_agree(twins: Twins) -> None:
+    index = twins.RequestIndex(TTL_S * 1000)
+    add(twins, index, *range(16))
+    assert (len(index), index.prune_index(16), index.forgotten_until, index.newest_seconds) == (16, 0, 0, NOW + 15)
+    # Some of these times are far off.
+    add(twins, index, *[10 * TTL_S] * 15, 16)
+    add(twins, index, *[-10 * TTL_S], *[TTL_S + 8] * 15)
+    assert (len(index), index.forgotten_until) == (48, 0)
+    add(twins, index, *[TTL_S + 8] * 15)
+    assert (len(index), index.forgotten_until) == (63, 0)
+    add(twins, index, TTL_S + 8)
+    assert (index.prune_index(64), index.forgotten_until) == (8, NOW + 7)
+
+
+def test_the_time_to_live_is_rounded_up_to_seconds(twins: Twins) -> None:
+    index = twins.RequestIndex(1001)
+    add(twins, index, *[0] * 16, *[2] * 16)
+    assert (len(index), index.forgotten_until) == (32, 0)
+    add(twins, index, *[3] * 16)
+    assert (len(index), index.forgotten_until) == (32, NOW)
+
+
+def test_too_many_ids_shrink_the_window_but_not_below_a_minute(twins: Twins) -> None:
+    index = twins.RequestIndex(TTL_S * 1000, 20)
+    assert (index.ttl_ms, index.count_max) == (TTL_S * 1000, 20)
+    add(twins, index, *[0] * 64, *[60] * 64)
+    assert (len(index), index.forgotten_until) == (128, 0)
+    add(twins, index, *[61] * 16)
+    assert (len(index), index.forgotten_until) == (80, NOW)
+    add(twins, index, *range(300, 460, 10))
+    assert (len(index), index.forgotten_until) == (20, NOW + 61)
+
+
+def test_an_id_from_far_in_the_future_holds_up_nothing(twins: Twins) -> None:
+    """Such an id is never forgotten, because then all updates would be refused until its time."""
+    index = twins.RequestIndex(TTL_S * 1000)
+    index.add(twins.batch_of(entry(1, request_id_at(NOW, 1)), entry(2, request_id_at(NOW + 10**8, 2))))
+    ids = [request_id_at(NOW + 10 * number, number) for number in range(3, 1009)]
+    index.add(twins.batch_of(*(entry(number, request_id) for number, request_id in enumerate(ids, 3))))
+    assert index.find(request_id_at(NOW + 10**8, 2)) == 2
+    # The sixteen newest ids begin with the one of entry 993.
+    assert (len(index), index.prune_index(1008), index.forgotten_until) == (117, 892, NOW + 8920)
+    assert index.latest_seconds(1008) == index.newest_seconds == NOW + 10080
+    assert index.latest_seconds(950) == NOW + 9500
+    assert index.packed(900, NOW + 8990) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[897], 900)])
+    other = twins.RequestIndex(TTL_S * 1000)
+    other.add_packed(index.packed(1008), 1008)
+    assert (len(other), other.prune_index(1008), other.latest_seconds(1008)) == (117, 1, NOW + 10080)
+    index.add(twins.batch_of(entry(1009, request_id_at(NOW + 10**8, 2))))
+    assert index.find(request_id_at(NOW + 10**8, 2)) == 2
+    index.truncate_after(1)
+    assert (len(index), index.newest_seconds, index.prune_index(1), index.latest_seconds(1)) == (0, None, 1, 0)
+
+
+def test_without_a_time_to_live_nothing_is_forgotten(twins: Twins) -> None:
+    index = twins.RequestIndex(None, 3)
+    add(twins, index, *range(0, 10**9, 10**7))
+    assert (len(index), index.forgotten_until) == (100, 0)
+
+
+@pytest.mark.parametrize("limit", [0, -1, True, 1.0, "3"])
+def test_bad_limits(twins: Twins, limit: Any) -> None:
+    with pytest.raises(ValueError, match="the time to live of request ids must be 1 or more, or None"):
+        twins.RequestIndex(limit)
+    with pytest.raises(ValueError, match="the number of request ids must be 1 or more, or None"):
+        twins.RequestIndex(1, limit)
+
+
+def test_what_is_not_a_request_id_is_not_found(twins: Twins) -> None:
+    index = twins.RequestIndex()
+    for _ in range(2):
+        assert index.find(b"") is index.find(bytes(11)) is index.find(bytes(12)) is index.find(bytes(13)) is None
+        for bad in (None, 1, "0" * 12, bytearray(12)):
+            with pytest.raises(TypeError):
+                index.find(bad)
+        index.add(twins.batch_of(entry(1, request_id_at(1, 1))))
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_at_most_64_bytes_for_each_id(twins: Twins, build: str) -> None:
+    """The limit holds while the index grows and while it shrinks at either end. Forgotten ids take no memory."""
+    index = twins.RequestIndex(1_000_000)
+    empty = 20_000
+    last = 0
+    while last < 200_000:
+        frames = [entry(1, request_id_at(last // 1000, last + number + 1)).to_bytes() for number in range(100)]
+        index.add(twins.EntryBatch.from_frames(last + 1, frames))
+        last += 100
+        assert index.memory_size <= 64 * last + empty
+    assert len(index) == last
+    assert index.memory_size <= 64 * last
+    for step in range(1, 90):
+        later = [entry(last + number, request_id_at(1000 + step, last + number)) for number in range(1, 33)]
+        index.add(twins.batch_of(*later))
+        index.truncate_after(last - 1000 * step)
+        assert len(index) == last - 2000 * step
+        assert index.memory_size <= 64 * len(index) + empty
+        assert index.find(request_id_at(step, 1000 * step + 1)) == 1000 * step + 1
+    index.truncate_after(0)
+    assert index.memory_size <= empty
+
+
+OPERATIONS = 10_000
+HOSTILE: list[Any] = [
+    *(None, True, False, 0, 1, -1, 2**32 - 1, 2**32, 2**53, 2**63, 2**64, -(2**64), 1.0, 1.9, float("nan"), "", "1"),
+    *(b"", bytes(11), bytes(12), b"\xff" * 12, bytes(13), bytearray(12), memoryview(bytes(12)), [], {}, object),
+]
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_twins_do_the_same(build: str, seed: int) -> None:
+    random = Random(seed)
+    both = [Twins(PURE), Twins(build)]
+    indexes = [twins.RequestIndex(100_000, 500) for twins in both]
+    last = added = 0
+    now = 1000
+    for operation in range(OPERATIONS):
+        hostile = random.random() < 0.03
+        kind = random.random()
+        now += random.random() < 0.2
+        if kind < 0.45:
+            frames = [_random_entry(random, now) for _ in range(random.choice((0, 1, 1, 2, 20)))]
+            odd = random.random() < 0.01
+            given = [twins.EntryBatch.from_frames(last + 1, frames) for twins in both]
+            calls = [(index.add, (None if odd else batch,)) for index, batch in zip(indexes, given, strict=True)]
+            last += len(frames)
+            added += len(frames)
+        elif kind < 0.8:
+            request_id = random.choice(HOSTILE) if hostile else _random_id(random, now)
+            calls = [(index.find, (request_id,)) for index in indexes]
+        elif kind < 0.83:
+            cut = random.choice(HOSTILE) if hostile else max(last - random.choice((0, 1, 5, 100)), 0)
+            calls = [(index.truncate_after, (cut,)) for index in indexes]
+        elif kind < 0.85:
+            until = random.choice(HOSTILE) if hostile else max(last - random.choice((0, 1, 5, 100)), 0)
+            calls = [(index.latest_seconds, (until,)) for index in indexes]
+        elif kind < 0.89:
+            values = (last - random.choice((0, 5)), now - 100, last - random.choice((-5, 0, 5, 300)))
+            arguments = tuple(random.choice(HOSTILE) if hostile else value for value in values)
+            calls = [(index.packed, arguments) for index in indexes]
+        elif kind < 0.91:
+            first = random.choice((last, last, last, last - 3))
+            ids = [(_random_id(random, now), first + 1 + number) for number in range(random.choice((0, 1, 3, 20)))]
+            records = random.choice(HOSTILE) if hostile else _pack(ids)
+            until = random.choice(HOSTILE) if random.random() < 0.05 else last + 10
+            calls = [(index.add_packed, (records, until)) for index in indexes]
+            last += 20
+        elif kind < 0.911:
+            until = random.choice(HOSTILE) if hostile else now - 500
+            calls = [(index.refuse_until, (until,)) for index in indexes]
+        elif kind < 0.999:
+            calls = [(index.prune_index, (last,)) for index in indexes]
+        else:
+            ttl_ms = random.choice((None, 20_000, 100_000, 100_000, 10**7, random.choice(HOSTILE)))
+            count_max = random.choice((None, None, 1, 2, 511, 512, 513, 3000, random.choice(HOSTILE)))
+            calls = [(twins.RequestIndex, (ttl_ms, count_max)) for twins in both]
+            made = [outcome(lambda: call(*arguments)) for call, arguments in calls]  # noqa: B023
+            if made[0][0] is not ValueError:
+                indexes = [index for _, index in made]
+                continue
+        expected, got = (outcome(lambda: call(*arguments)) for call, arguments in calls)  # noqa: B023
+        assert got == expected, f"operation {operation} of seed {seed}"
+        states = [
+            (len(index), index.forgotten_until, index.newest_seconds, index.prune_index(-1), index.count_max)
+            for index in indexes
+        ]
+        assert states[0] == states[1], f"operation {operation} of seed {seed}"
+    assert added > OPERATIONS
+
+
+def _pack(ids: list[tuple[bytes, int]]) -> bytes:
+    return b"".join(request_id + index.to_bytes(8, "little") for request_id, index in ids)
+
+
+def test_packed_and_unpacked(twins: Twins) -> None:
+    entries = [LogEntry(index, 1, EntryType.STATE, request_id_at(1000 + index, index), b"x") for index in range(1, 9)]
+    index = twins.RequestIndex()
+    index.add(twins.batch_of(*entries))
+    records = index.packed(6)
+    assert records == _pack([(entry.request_id, entry.index) for entry in entries[:6]])
+    assert (index.packed(0), index.packed(100)) == (b"", records + index.packed(8)[len(records) :])
+    other = twins.RequestIndex()
+    other.add_packed(records, 5)
+    assert [other.find(entry.request_id) for entry in entries] == [1, 2, 3, 4, 5, None, None, None]
+    other.refuse_until(1001)
+    other.refuse_until(7)
+    assert other.forgotten_until == 1001
+    for bad, part in ((records[:-1], "have 20 bytes each, not 119"), (records, "of entry 1 does not follow .* 5")):
+        with pytest.raises(ValueError, match=part):
+            other.add_packed(bad, 100)
+    with pytest.raises(ValueError, match="entry 9007199254740992 does not follow"):
+        other.add_packed(_pack([(b"x" * 12, 6), (b"y" * 12, 2**53)]), 100)
+    assert (len(other), other.find(b"x" * 12)) == (5, None)
+
+
+def _random_id(random: Random, now: int) -> bytes:
+    if random.random() < 0.02:
+        return bytes(12)
+    return request_id_at(max(now - random.choice((0, 0, 1, 5, 200, -300)), 0), random.randrange(40))
+
+
+def _random_entry(random: Random, now: int) -> bytes:
+    return LogEntry(1, 1, EntryType(random.choice((0, 0, 0, 0, 1, 2))), _random_id(random, now), b"x").to_bytes()

@@ -1,0 +1,1 @@
+"""The sockets, threads and queues that drive a client session."""

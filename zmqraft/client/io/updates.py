@@ -1,0 +1,100 @@
+"""Sends updates that come together in one message. See docs/protocol.md, "Many updates in one message"."""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+from zmqraft.client.io.driver import Driver
+from zmqraft.client.session.requests import ManySink, ManyUpdatesRequest, UpdateRequest
+from zmqraft.client.session.session import ClientSession
+from zmqraft.constants import UPDATES_MAX
+from zmqraft.errors import ClosedError
+from zmqraft.protocol.request_id import new_request_id, new_request_ids
+
+#: The size of the updates in a message, in bytes. A single one may be larger.
+_SIZE_MAX = 256 * 1024
+#: Updates whose deadlines are closer than this, in seconds, can share a message. It gets the last of their deadlines.
+_DEADLINES_S = 0.01
+
+#: A tuple is created faster than an object: request id or None, data, deadline, and what `UpdateQueue.sink_for` needs.
+Update: TypeAlias = "tuple[bytes | None, bytes, float, Any]"
+
+
+class UpdateQueue(ABC):
+    """Updates that wait for the next turn of the driver, which then sends all of them."""
+
+    def __init__(self, driver: Driver, session: ClientSession, count_max: int = UPDATES_MAX) -> None:
+        """A message gets at most ``count_max`` updates."""
+        self._driver = driver
+        self._session = session
+        self._count_max = min(count_max, UPDATES_MAX)
+        self._updates: deque[Update] = deque()
+        self._is_scheduled = False
+
+    @abstractmethod
+    def sink_for(self, updates: Sequence[Update]) -> ManySink | None:
+        """Return the sink for updates that are sent together, or None if they are not wanted any more."""
+
+    def put(self, update: Update) -> None:
+        """Send an update soon. From any thread. Raises ClosedError."""
+        # The other thread resets the flag and then looks for updates. The order here is the opposite, so that none is
+        # left behind.
+        self._updates.append(update)
+        if self._is_scheduled:
+            if len(self._updates) == self._count_max:
+                self._driver.hurry()
+            return
+        self._is_scheduled = True
+        try:
+            self._driver.call_soon(self._send)
+        except ClosedError as error:
+            self._is_scheduled = False
+            with contextlib.suppress(ValueError):
+                self._updates.remove(update)
+            # Other threads may have relied on this one.
+            with contextlib.suppress(IndexError):
+                while True:
+                    if (sink := self.sink_for([self._updates.popleft()])) is not None:
+                        sink.set_exception(error)
+            raise
+
+    # --- where the session runs -------------------------------------------------------------------------------------
+
+    def _send(self, now: float) -> None:
+        self._is_scheduled = False
+        while self._updates:
+            updates = self._take()
+            if updates and (sink := self.sink_for(updates)) is not None:
+                self._start(updates, sink, now)
+
+    def _take(self) -> list[Update]:
+        """Take the next updates that fit into one message, or some of them."""
+        waiting, taken = self._updates, []
+        with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
+            taken.append(waiting.popleft())
+            size, deadline = len(taken[0][1]), taken[0][2]
+            while waiting and len(taken) < self._count_max:
+                _, data, other, _ = waiting[0]
+                size += len(data)
+                if size > _SIZE_MAX or not deadline <= other <= deadline + _DEADLINES_S:
+                    break
+                taken.append(waiting.popleft())
+        return taken
+
+    def _start(self, updates: Sequence[Update], sink: ManySink, now: float) -> None:
+        deadline = updates[-1][2]
+        if len(updates) > 1:
+            ids = new_request_ids(len(updates))
+            pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(ids, updates, strict=True)]
+            request = ManyUpdatesRequest(self._session.secret, pairs, sink, deadline)
+            sink.begin(request)
+            self._session.start(request, now)
+            return
+        ((request_id, data, _, _),) = updates
+        single = UpdateRequest(self._session.secret, request_id or new_request_id(), data, deadline=deadline)
+        for wanted in sink.split([single]):
+            self._session.start(wanted, now)

@@ -1,0 +1,1 @@
+"""The sans-I/O client: leader discovery, requests, retries and subscriptions."""

@@ -1,0 +1,1 @@
+"""Settings of a peer: their definition, validation and loading."""

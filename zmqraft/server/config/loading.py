@@ -1,0 +1,149 @@
+"""Reads configuration files in YAML, JSON, HJSON or TOML.
+
+Every error is a ConfigurationError that names the file. A key that occurs twice in one table is an error too, because
+one of its values would be ignored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from zmqraft.errors import ConfigurationError
+from zmqraft.server.config.settings import PeerAddress, Settings, settings_for_clients
+
+#: The key that contains all settings.
+NAMESPACE_DEFAULT = "raft"
+
+
+def load_settings(
+    path: str | Path,
+    *,
+    namespace: str = NAMESPACE_DEFAULT,
+    id: str | None = None,
+    bind: str | None = None,
+    pub: str | None = None,
+    www: str | None = None,
+) -> Settings:
+    """Return the settings of one peer from a file. The other arguments are those of `Settings.from_mapping`.
+
+    Raises ConfigurationError with the file, the key path and the value.
+    """
+    with _named(path, namespace) as mapping:
+        return Settings.from_mapping(mapping, id=id, bind=bind, pub=pub, www=www)
+
+
+def load_for_clients(
+    path: str | Path, *, namespace: str = NAMESPACE_DEFAULT
+) -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
+    """Return what a client needs from a configuration file: the peers, the secret and the path of the keys.
+
+    Raises ConfigurationError like `load_settings`.
+    """
+    with _named(path, namespace) as mapping:
+        return settings_for_clients(mapping)
+
+
+@contextlib.contextmanager
+def _named(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
+    """Read a file, and add its path and the namespace to errors about its content."""
+    mapping = read_config_file(path, namespace)
+    try:
+        yield mapping
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{path}: {namespace}.{error}") from None
+
+
+def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Mapping[str, Any]:
+    """Return the content of a file under the key ``namespace``. The suffix of the file name determines the format.
+
+    Raises ConfigurationError if the file cannot be read or parsed, if it has no such key, or if the library for its
+    format is not installed.
+    """
+    suffix = Path(path).suffix.lower()
+    if suffix not in _PARSERS:
+        raise ConfigurationError(f"{path}: the name of a configuration file must end in {', '.join(_PARSERS)}")
+    try:
+        source = Path(path).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else f"not UTF-8 at byte {error.start}"
+        raise ConfigurationError(f"{path}: {reason}") from None
+    try:
+        document = _PARSERS[suffix](source)
+    except (ValueError, RecursionError) as error:
+        raise ConfigurationError(f"{path}: {' '.join(str(error).split())}") from None
+    if not isinstance(document, Mapping) or namespace not in document:
+        raise ConfigurationError(f"{path}: the top-level key {namespace!r} is missing; it must contain all settings")
+    section: object = document[namespace]
+    if not isinstance(section, Mapping):
+        raise ConfigurationError(f"{path}: {namespace}: must be a table of settings, not {type(section).__name__}")
+    if isinstance(keys := section.get("keys"), str):
+        # All commands find the keys, wherever they run.
+        section = {**section, "keys": str(Path(path).parent / keys)}
+    return section
+
+
+def _parse_toml(source: str) -> object:
+    return _library("tomllib", "TOML").loads(source)
+
+
+def _parse_yaml(source: str) -> object:
+    yaml = _library("yaml", "YAML")
+
+    class UniqueKeyLoader(yaml.SafeLoader):  # type: ignore[misc, name-defined]
+        """Refuses equal keys. YAML's own loader would use the last one."""
+
+    def construct_mapping(loader: Any, node: Any) -> dict[str, Any]:
+        # Check this before merge keys (<<) are resolved, because their content may be overridden.
+        own_keys = [key for key, _ in node.value if key.tag != "tag:yaml.org,2002:merge"]
+        _table_of_unique_keys([(loader.construct_object(key), None) for key in own_keys])
+        loader.flatten_mapping(node)
+        return dict(loader.construct_pairs(node, deep=True))
+
+    UniqueKeyLoader.add_constructor("tag:yaml.org,2002:map", construct_mapping)
+    try:
+        return yaml.load(source, UniqueKeyLoader)
+    except yaml.MarkedYAMLError as error:
+        # The text of the exception has several lines, with an excerpt of the file.
+        place = error.problem_mark
+        where = f": line {place.line + 1}, column {place.column + 1}" if place is not None else ""
+        raise ValueError(f"{error.problem}{where}") from None
+    except yaml.YAMLError as error:
+        raise ValueError(error) from None
+    except (AttributeError, TypeError) as error:
+        # This is how the library fails on a value that does not fit its tag, such as !!timestamp.
+        raise ValueError(f"a value does not match its tag: {error}") from None
+
+
+_PARSERS: dict[str, Callable[[str], object]] = {
+    ".yaml": _parse_yaml,
+    ".yml": _parse_yaml,
+    ".json": lambda source: json.loads(source, object_pairs_hook=_table_of_unique_keys),
+    ".hjson": lambda source: _library("hjson", "HJSON").loads(source, object_pairs_hook=_table_of_unique_keys),
+    ".toml": _parse_toml,
+}
+
+
+def _library(module: str, file_format: str) -> ModuleType:
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError:
+        raise ConfigurationError(
+            f"the library that reads {file_format} is missing; install it with: pip install 'zmqraft[cli]'"
+        ) from None
+
+
+def _table_of_unique_keys(pairs: list[tuple[Any, Any]]) -> dict[str, Any]:
+    table: dict[str, Any] = {}
+    for key, value in pairs:
+        if not isinstance(key, str):
+            raise ConfigurationError(f"a key must be a string, not {key!r}")
+        if key in table:
+            raise ConfigurationError(f"the key {key!r} occurs twice in the same table; remove one of them")
+        table[key] = value
+    return table

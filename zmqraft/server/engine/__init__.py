@@ -1,0 +1,1 @@
+"""The sans-I/O server: frames and the time come in, frames go out."""

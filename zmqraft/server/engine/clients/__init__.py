@@ -1,0 +1,1 @@
+"""Client RPCs: updates, reads, membership changes and entry streams."""

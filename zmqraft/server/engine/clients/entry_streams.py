@@ -1,0 +1,249 @@
+"""Serves the streams of entries and snapshot chunks that clients read with RequestEntries.
+
+See docs/protocol.md, "RequestEntries". Only the leader serves them. At most a few replies of a stream are
+unacknowledged. Clients never acknowledge the last reply, so a stream also waits while its client has too many unread
+replies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from zmqraft.api import LogBase, SnapshotBase
+from zmqraft.constants import (
+    ENTRIES_LAST,
+    ENTRIES_MORE,
+    ENTRIES_NOT_LEADER,
+    ENTRIES_SNAPSHOT,
+    REQUEST_ENTRIES_COUNT_MAX,
+)
+from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.protocol.packing import pack
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.clients.backpressure import UnreadReplies
+
+#: The first frames of a reply, and the entries in the frames after them.
+Reply = tuple[list[bytes], "EntryBatch | None"]
+#: The most streams of one connection. Further ones are ignored.
+STREAMS_PER_CONNECTION_MAX = 64
+#: How much larger replies with packed entries are than others. Each reply costs as much as hundreds of packed entries.
+_PACKED_FACTOR = 4
+#: Once replies with this many bytes are made in a turn, further ones wait for the next turn. Otherwise, a busy machine
+#: could take longer for all of them than the followers wait for a heartbeat.
+TURN_SIZE_MAX = 2 * 1024 * 1024
+#: How often streams that wait for their client to read try again, in seconds.
+_RESUME_INTERVAL = 0.01
+
+#: (socket identity, message id)
+Route = tuple[bytes, bytes]
+#: What an acknowledgement says: (previous index, snapshot offset).
+Position = tuple[int, "int | None"]
+
+
+@dataclass(slots=True)
+class _Stream:
+    """One stream. ``previous_index`` is the last index sent; ``until`` the last one to send."""
+
+    previous_index: int
+    until: int
+    remaining: int | None
+    expires_at: float
+    #: Whether the client takes packed entries.
+    packs: bool
+    #: The snapshot that is being sent, and the offset of its next chunk.
+    snapshot: SnapshotBase | None = None
+    offset: int = 0
+    #: The expected acknowledgements, oldest first.
+    unacknowledged: deque[Position] = field(default_factory=deque)
+    #: False: the next reply waits for every acknowledgement (after the last chunk, and after an oversized entry).
+    pipelined: bool = True
+    finished: bool = False
+
+
+class EntryStreams:
+    """All streams of a leader. Times are in seconds."""
+
+    def __init__(self, log: LogBase, settings: Settings, unread: UnreadReplies, dropped: Counter[str]) -> None:
+        self._log = log
+        self._unread = unread
+        self._dropped = dropped
+        self._ttl = settings.request_entries_ttl / 1000
+        self._streams_max = settings.request_entries_high_watermak
+        self._pipelines = settings.request_entries_pipelines
+        self._snapshot_pipelines = settings.request_entries_snapshot_pipelines
+        self._entry_size_limit_pipeline = settings.request_entries_entry_size_limit_pipeline
+        self._size_max = settings.peer_msg_data_size
+        self._streams: dict[Route, _Stream] = {}
+        #: The number of streams of each connection, by socket identity.
+        self._counts: Counter[bytes] = Counter()
+        # Streams that wait for their client to read, or for the next turn, and when they try again.
+        self._waiting: dict[Route, None] = {}
+        self._resume_at = math.inf
+
+    def __len__(self) -> int:
+        return len(self._streams)
+
+    def request(
+        self,
+        route: Route,
+        previous_index: int,
+        count: int | None,
+        offset: int | None,
+        last_applied: int,
+        now: float,
+        *,
+        packs: bool = False,
+    ) -> Iterator[Reply]:
+        """Handle a RequestEntries message: a new stream, an acknowledgement, or the end of a stream (count 0)."""
+        if count == 0:
+            self._remove(route)
+            return
+        stream = self._streams.get(route)
+        if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == (previous_index, offset):
+            stream.unacknowledged.popleft()
+            self._keep(route, stream, now)
+        else:
+            self._remove(route)
+            if len(self._streams) >= self._streams_max or self._counts[route[0]] >= STREAMS_PER_CONNECTION_MAX:
+                self._dropped["too many streams"] += 1
+                return
+            stream = _Stream(previous_index, last_applied, count, now + self._ttl, packs)
+            if previous_index < self._log.snapshot.index:
+                self._start_snapshot(stream, offset or 0)
+            self._streams[route] = stream
+            self._counts[route[0]] += 1
+        if now >= self._resume_at:
+            # Others have waited for this turn. `resume` lets them go first.
+            self._waiting[route] = None
+        else:
+            yield from self._pump(route, stream, now)
+
+    def _keep(self, route: Route, stream: _Stream, now: float) -> None:
+        # Move it to the end, so that the streams stay in the order of their expiry.
+        self._streams[route] = self._streams.pop(route)
+        stream.expires_at = now + self._ttl
+
+    def resume(self, now: float) -> Iterator[Reply]:
+        """Continue the streams that have waited for their client to read, or for this turn, if there is room now."""
+        if now < self._resume_at:
+            return
+        waiting, self._waiting, self._resume_at = self._waiting, {}, math.inf
+        for route in waiting:
+            stream = self._streams.get(route)
+            if stream is not None:
+                self._keep(route, stream, now)
+                yield from self._pump(route, stream, now)
+
+    def expire(self, now: float) -> None:
+        """Drop the streams whose clients have not acknowledged anything for too long."""
+        while self._streams:
+            route, stream = next(iter(self._streams.items()))
+            if stream.expires_at > now:
+                return
+            self._remove(route)
+
+    def _remove(self, route: Route) -> None:
+        if self._streams.pop(route, None) is None:
+            return
+        identity = route[0]
+        self._counts[identity] -= 1
+        if not self._counts[identity]:
+            del self._counts[identity]
+
+    def next_deadline(self) -> float:
+        """When `resume` or `expire` has something to do."""
+        expires_at = next(iter(self._streams.values())).expires_at if self._streams else math.inf
+        return min(expires_at, self._resume_at)
+
+    def refuse_all(self, leader_id: str | None) -> Iterator[list[bytes]]:
+        """End all streams, because this peer no longer leads."""
+        refusal = Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_NOT_LEADER, leader_id)
+        for route, stream in self._streams.items():
+            if not stream.finished:
+                yield [*route, *refusal]
+        self._streams.clear()
+        self._counts.clear()
+        self._waiting.clear()
+        self._resume_at = math.inf
+
+    # --- sending ----------------------------------------------------------------------------------------------------
+
+    def _start_snapshot(self, stream: _Stream, offset: int) -> None:
+        stream.snapshot = self._log.snapshot
+        # The snapshot may be newer than the request.
+        stream.until = max(stream.until, stream.snapshot.index)
+        stream.offset = min(offset, stream.snapshot.size)
+
+    def _pump(self, route: Route, stream: _Stream, now: float) -> Iterator[Reply]:
+        """Send as much as the acknowledgements so far allow, while the client has room."""
+        while not stream.finished:
+            if stream.snapshot is not None:
+                if len(stream.unacknowledged) >= self._snapshot_pipelines or self._must_wait(route, now):
+                    return
+                frames = self._next_chunk(stream, stream.snapshot)
+                self._unread.count(route[0], len(frames[-1]))
+                yield [*route, *frames], None
+                continue
+            if stream.previous_index < self._log.snapshot.index:
+                # The next entries were compacted away since the stream began.
+                if stream.unacknowledged:
+                    return
+                self._start_snapshot(stream, 0)
+                continue
+            pipelines = self._pipelines if stream.pipelined else 1
+            if len(stream.unacknowledged) >= pipelines or self._must_wait(route, now):
+                return
+            frames, entries = self._next_entries(stream)
+            if entries is not None:
+                self._unread.count(route[0], entries.size)
+                if stream.packs:
+                    frames, entries = frames + pack(entries), None
+            yield [*route, *frames], entries
+        if not stream.unacknowledged:
+            self._remove(route)
+
+    def _must_wait(self, route: Route, now: float) -> bool:
+        is_long_turn = self._unread.made_size >= TURN_SIZE_MAX
+        if not is_long_turn and self._unread.has_room(route[0]):
+            return False
+        self._waiting[route] = None
+        self._resume_at = min(self._resume_at, now if is_long_turn else now + _RESUME_INTERVAL)
+        return True
+
+    def _next_chunk(self, stream: _Stream, snapshot: SnapshotBase) -> list[bytes]:
+        offset = stream.offset
+        chunk = snapshot.read(offset, self._size_max)
+        stream.offset += len(chunk)
+        if stream.offset >= snapshot.size:
+            stream.snapshot = None
+            stream.pipelined = False
+            stream.unacknowledged.append((snapshot.index, None))
+            stream.previous_index = snapshot.index
+        else:
+            stream.unacknowledged.append((stream.previous_index, stream.offset))
+        return Protocols.REQUEST_ENTRIES.encode_response(
+            ENTRIES_SNAPSHOT, [offset, snapshot.size, snapshot.term], snapshot.index, [chunk]
+        )
+
+    def _next_entries(self, stream: _Stream) -> Reply:
+        encode = Protocols.REQUEST_ENTRIES.encode_response
+        first = stream.previous_index + 1
+        count = REQUEST_ENTRIES_COUNT_MAX if stream.remaining is None else stream.remaining
+        last = min(stream.until, first + min(count, REQUEST_ENTRIES_COUNT_MAX) - 1)
+        if last < first:
+            stream.finished = True
+            return encode(ENTRIES_LAST, None, stream.until), None
+        size_max = _PACKED_FACTOR * self._size_max if stream.packs else self._size_max
+        batch = self._log.read(first, last, size_max)
+        stream.previous_index = batch.last_index
+        if stream.remaining is not None:
+            stream.remaining -= len(batch)
+        stream.pipelined = batch.size <= (size_max if stream.packs else self._entry_size_limit_pipeline)
+        stream.finished = batch.last_index >= stream.until or stream.remaining == 0
+        if not stream.finished:
+            stream.unacknowledged.append((batch.last_index, None))
+        status = ENTRIES_LAST if stream.finished else ENTRIES_MORE
+        return encode(status, True if stream.packs else None, batch.last_index), batch

@@ -1,0 +1,1 @@
+"""RPCs between peers: elections, replication, snapshots and admission."""

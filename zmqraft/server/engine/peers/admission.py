@@ -1,0 +1,277 @@
+"""Decides when a peer that has started without data may take part in Raft.
+
+Such a peer cannot know whether it is new or has lost its disk, and with it votes and acknowledgments on which others
+rely. Until it is admitted, it is a learner: it neither votes, campaigns nor acknowledges. It polls the other peers, and
+never takes silence for an empty log. There are three ways in:
+
+- **Bootstrap.** All listed peers have empty logs and the same list, so nothing can have been committed.
+- **Recovery.** The leader's configuration contains this peer. It learns the term of every other member, because a
+  candidate may hold its forgotten vote. Then it copies the log up to the leader's *last* index, because its forgotten
+  acknowledgments may still count.
+- **Joining.** The configuration does not contain it. The same, but a majority suffices to confirm the leader.
+
+See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+from collections.abc import Iterable
+from dataclasses import replace
+from random import Random
+from typing import Any, NamedTuple
+
+from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.core.quorum import is_quorum
+from zmqraft.core.raft import Raft
+from zmqraft.protocol import encode_json
+from zmqraft.protocol.url import split_key
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchingUp
+from zmqraft.server.engine.peers.identities import Identities
+from zmqraft.server.engine.peers.polling import RECENT, AdmissionRecord, Report, Survey
+
+__all__ = ["Admission", "Grant", "load_record"]
+
+logger = logging.getLogger(__name__)
+
+#: A waiting peer logs the reason after this many seconds, and then at this interval.
+_LOG_DELAY = 3.0
+_LOG_INTERVAL = 30.0
+#: An operator's permission to bootstrap without some peers lapses after this many seconds.
+_OVERRIDE_TTL = 10.0
+
+
+class Grant(NamedTuple):
+    """The terms of an admission."""
+
+    #: The peer may have voted in this term and in earlier ones.
+    term: int
+    #: The members, unless the log has a configuration.
+    configuration: ClusterConfiguration
+    #: Empty unless the peer is a founder.
+    founders: dict[str, str]
+
+
+def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, random: Random) -> AdmissionRecord:
+    """Return the stored record, or a new one for an empty data directory. A peer that lists only itself is admitted."""
+    record = AdmissionRecord.decode(persistence.admission)
+    if persistence.admission is None and log.last_index == 0 and persistence.current_term == 0:
+        record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
+    if not record.is_admitted and log.last_index == 0 and [peer.id for peer in settings.peers] == [settings.id]:
+        return replace(record, is_admitted=True, cluster_id=_cluster_id({settings.id: record.incarnation}))
+    return record
+
+
+def _cluster_id(founders: dict[str, str]) -> str:
+    """Return the id of a new cluster. It is as random as the incarnations, and founders usually agree on it."""
+    return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
+
+
+def _addresses(configuration: ClusterConfiguration) -> dict[str, str]:
+    """Return the urls without their keys, which may be replaced before the last founder starts."""
+    return {peer_id: split_key(url)[0] for peer_id, url in configuration.urls.items()}
+
+
+class Admission:
+    """The admission of this peer. Times are in seconds."""
+
+    def __init__(
+        self,
+        raft: Raft,
+        settings: Settings,
+        identities: Identities,
+        survey: Survey,
+        catching_up: CatchingUp,
+        record: AdmissionRecord,
+        now: float,
+    ) -> None:
+        self._raft = raft
+        self._identities = identities
+        self._survey = survey
+        self._catching_up = catching_up
+        self._record = record
+        self._listed = ClusterConfiguration.from_value(settings.peer_urls)
+        # The incarnations of the listed peers, and the round after which each must report the same again.
+        self._founders: dict[str, str] = {}
+        self._founders_round = 0
+        # The report of the leader whose log has to be copied.
+        self._target: Report | None = None
+        self._started_at = now
+        self._override_until = -math.inf
+        self._log_at = now + _LOG_DELAY
+        raft.removed.update(record.removed)
+        if record.is_admitted or raft.log.last_index:
+            identities.adopt(record.cluster_id)
+
+    @property
+    def record(self) -> AdmissionRecord:
+        """What must be on disk before the next entry is written or the next response leaves."""
+        record, cluster_id, removed = self._record, self._identities.cluster_id, self._raft.removed
+        if record.cluster_id != cluster_id or len(record.removed) != len(removed):
+            self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
+        return self._record
+
+    @property
+    def urls(self) -> dict[str, str]:
+        """The peers to poll, by id: the listed ones, and the members that those with data name."""
+        urls: dict[str, str] = {}
+        for report in sorted(self._survey.reports.values(), key=lambda report: report.term):
+            if report.term:
+                urls |= report.configuration.urls
+        return urls | self._listed.urls
+
+    @property
+    def leader_id(self) -> str | None:
+        """The peer with the highest term among those that claim to lead."""
+        leaders = [(report.term, peer_id) for peer_id, report in self._survey.reports.items() if report.is_leader]
+        return max(leaders)[1] if leaders else None
+
+    def decide(self, now: float) -> Grant | None:
+        """Return a grant if this peer may be admitted now. The log must be synced."""
+        self._choose_cluster()
+        grant = self._as_founder() or self._by_bootstrap(now) or self._by_copy()
+        if grant is None and now >= self._log_at:
+            self._log_at = now + _LOG_INTERVAL
+            logger.warning("%s", self.status(now)["message"])
+        return grant
+
+    def _choose_cluster(self) -> None:
+        """Stay with the cluster of the first leader that responds, in case the list mixes up two."""
+        identities, reports = self._identities, self._survey.reports
+        bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
+        identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
+        for peer_id, cluster_id in bound.items():
+            if identities.cluster_id not in ("", cluster_id):
+                del reports[peer_id]
+
+    def complete(self, grant: Grant) -> None:
+        """Clear the mark in `record`. The term and the configuration of the grant must be on disk."""
+        if grant.founders and self._raft.log.last_index == 0:
+            self._identities.adopt(_cluster_id(grant.founders))
+        self._record = replace(self._record, is_admitted=True, founders=grant.founders)
+        logger.info("%s: admitted %s", self._raft.id, "as a founder" if grant.founders else "with a copy of the log")
+
+    # --- bootstrap ----------------------------------------------------------------------------------------------------
+
+    def _as_founder(self) -> Grant | None:
+        """Admit this peer if another one has bootstrapped with this very directory. The first leader may need it."""
+        for report in self._survey.reports.values():
+            founders = report.record.founders
+            if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():
+                return Grant(report.term, self._listed, founders)
+        return None
+
+    def _by_bootstrap(self, now: float) -> Grant | None:
+        reports = self._survey.reports
+        if self._state != "bootstrapping" or self._disagreeing():
+            return None
+        if now < self._override_until:
+            reports = self._survey.recent(now)
+        elif self._others(self._listed, but=reports):
+            return None
+        founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
+        founders |= {peer_id: report.record.incarnation for peer_id, report in reports.items() if peer_id in founders}
+        if founders != self._founders:
+            # Between two of these reports, the others may have founded the cluster, and one may have lost its disk
+            # again. So each must still be empty now that all incarnations are known to exist.
+            self._founders, self._founders_round = founders, self._survey.round
+            self._survey.hurry()
+        if any(report.round <= self._founders_round for report in reports.values()):
+            return None
+        return Grant(max((report.term for report in reports.values()), default=0), self._listed, founders)
+
+    def override(self, now: float) -> str | None:
+        """Bootstrap without the listed peers that do not respond. Return the reason if that is refused."""
+        own_id, recent = self._raft.id, self._survey.recent(now)
+        if self._raft.is_admitted:
+            return f"{own_id} already belongs to a cluster"
+        if self._state != "bootstrapping" or self._disagreeing():
+            return str(self.status(now)["message"])
+        if now < self._started_at + RECENT:
+            return f"{own_id} has only just started, and the other peers may yet respond. Try again in a moment"
+        if not is_quorum({own_id, *recent}, self._listed.voters):
+            missing = ", ".join(self._others(self._listed, but=recent))
+            return f"no leader can be elected without {missing}. Start a majority of the peers, or shorten the list"
+        self._override_until, self._founders = now + _OVERRIDE_TTL, {}
+        return None
+
+    def _disagreeing(self) -> list[str]:
+        """Return the peers whose list differs from this one's."""
+        own = _addresses(self._listed)
+        return sorted(
+            peer_id for peer_id, each in self._survey.reports.items() if _addresses(each.configuration) != own
+        )
+
+    # --- recovery and joining -----------------------------------------------------------------------------------------
+
+    def _by_copy(self) -> Grant | None:
+        raft = self._raft
+        if (leader_id := self.leader_id) is not None:
+            leader = self._survey.reports[leader_id]
+            if (self._target is None or self._target.term < leader.term) and not self._unconfirmed(leader):
+                self._target = leader
+        target = self._target
+        # An entry of a later term means that another leader may have replaced the end of the target's log.
+        if target is None or raft.commit_index < target.last_index or raft.log.last_term > target.term:
+            return None
+        if self._catching_up.matched_term < target.term:
+            return None
+        return Grant(target.term, target.configuration, {})
+
+    def _unconfirmed(self, leader: Report) -> list[str]:
+        """Return the members that have yet to confirm that there is no later term than the leader's."""
+        members = leader.configuration
+        confirmed = {peer_id: each for peer_id, each in self._survey.reports.items() if each.term <= leader.term}
+        if self._raft.id in members:
+            return self._others(members, but=confirmed)
+        witnesses = {peer_id for peer_id, each in confirmed.items() if each.record.is_admitted}
+        return [] if is_quorum(witnesses, members.voters) else self._others(members, but=witnesses)
+
+    def _others(self, members: ClusterConfiguration, *, but: Iterable[str]) -> list[str]:
+        return sorted(members.urls.keys() - {self._raft.id, *but})
+
+    # --- status -------------------------------------------------------------------------------------------------------
+
+    @property
+    def _members(self) -> ClusterConfiguration | None:
+        """The newest known configuration of an existing cluster. None if no peer is known to have data."""
+        reports = [report for report in self._survey.reports.values() if report.last_index]
+        if not reports:
+            return self._raft.configuration if self._raft.log.last_index else None
+        return max(reports, key=lambda each: (each.record.is_admitted, each.term, each.last_index)).configuration
+
+    @property
+    def _state(self) -> str:
+        members = self._members
+        if self._raft.id not in (members or self._listed):
+            return "joining"
+        return "bootstrapping" if members is None else "recovering"
+
+    def status(self, now: float) -> dict[str, Any]:
+        """Describe what a peer that is not admitted waits for; see docs/monitoring.md, "Status"."""
+        state, recent = self._state, self._survey.recent(now)
+        leader = recent.get(self.leader_id or "")
+        silent = self._others(self._members or self._listed, but=recent)
+        if state == "bootstrapping" and (awaited := self._disagreeing()):
+            reason = f"the list of peers differs on {', '.join(awaited)}, and a new cluster needs the same everywhere"
+        elif state == "bootstrapping":
+            awaited = silent
+            reason = (
+                f"waiting for {', '.join(awaited) or 'the other peers'}, because the first start needs every listed "
+                "peer once (see zmqraft bootstrap --help)"
+            )
+        elif leader is None:
+            awaited = silent
+            reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
+        elif self._catching_up.matched_term < leader.term == self._catching_up.diverged_term:
+            awaited, reason = [], DIVERGED
+        elif awaited := self._unconfirmed(leader):
+            reason = f"waiting for {', '.join(awaited)} to confirm the current term"
+        else:
+            reason = f"copying the log of {self.leader_id}, at entry {self._raft.commit_index} of {leader.last_index}"
+        message = f"{self._raft.id} has started without data and is {state}: {reason}"
+        return {"state": state, "waitingFor": awaited, "message": message}

@@ -1,0 +1,110 @@
+"""Decides when a leader makes learners members.
+
+A new peer needs a leader to be admitted. If a quorum depended on it before that, the cluster would be stuck for good.
+So the leader first polls each new peer at its future url (compare section 4.2.1 of Ongaro's thesis). That applies to an
+operator's change, and to the peers in the leader's own list, which it adds by itself unless they were ever removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.core.quorum import is_quorum
+from zmqraft.core.raft import Raft
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, change_to
+from zmqraft.server.engine.peers.identities import Identities, Rejection
+from zmqraft.server.engine.peers.polling import RECENT, Report, Survey
+
+__all__ = ["Promotion"]
+
+#: If new peers make no progress for this many seconds, a change goes ahead, provided that no quorum needs them.
+_GRACE_PERIOD = 1.0
+#: Otherwise it is refused after this many seconds.
+_TIMEOUT = 8.0
+
+
+def _is_ready(peer_id: str, report: Report) -> bool:
+    # After a promotion that was never committed, the peer takes itself for a member, and no longer copies the log.
+    was_promoted = peer_id in report.configuration and peer_id not in report.configuration.voters[0]
+    return report.record.is_admitted and (report.is_caught_up or was_promoted)
+
+
+class Promotion:
+    """The peers that are about to become members. Times are in seconds."""
+
+    def __init__(self, raft: Raft, settings: Settings, identities: Identities, survey: Survey) -> None:
+        self._raft = raft
+        self._listed = dict(settings.peer_urls)
+        self._identities = identities
+        self._survey = survey
+        # The change that waits, what its peers had copied when that last changed, and when that was.
+        self._change: ClusterConfiguration | None = None
+        self._copied: dict[str, int] = {}
+        self._progress_at = 0.0
+
+    def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
+        """Return the urls, by id, of the peers that this peer's list or ``change`` would make members."""
+        return self._new_listed() | ({} if change is None else self._awaited(change, now))
+
+    def _new_listed(self) -> dict[str, str]:
+        raft = self._raft
+        known = {raft.id, *raft.configuration.urls, *raft.removed}
+        return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
+
+    def _awaited(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
+        """Return the peers that a change adds, and the members in it that may not be admitted."""
+        if not change.is_joint:
+            return {}
+        rejections = self._identities.rejections(now)
+        unheard = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
+        return {
+            peer_id: url
+            for peer_id, url in change.peers
+            if peer_id != self._raft.id
+            and (
+                peer_id not in self._raft.configuration
+                or peer_id in unheard
+                or rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
+            )
+        }
+
+    def next_change(self, now: float) -> ClusterConfiguration | None:
+        """Return the joint configuration that adds the listed learners that have caught up, or None."""
+        raft = self._raft
+        if not self._survey.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
+            return None
+        ready = {id for id, each in self._survey.recent(now).items() if _is_ready(id, each)}
+        if added := [(peer_id, url) for peer_id, url in self._new_listed().items() if peer_id in ready]:
+            # The list may contradict the members, for example by giving the url of one to a new id.
+            with contextlib.suppress(ChangeRefusedError):
+                return change_to(raft.configuration, [*raft.configuration.peers, *added])
+        return None
+
+    def may_begin(self, change: ClusterConfiguration, now: float) -> bool:
+        """Return whether an operator's change may be appended now.
+
+        Raises:
+            ChangeRefusedError: A quorum would need peers that are not admitted, and they make no progress.
+        """
+        raft, reports = self._raft, self._survey.recent(now)
+        admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
+        missing = self._awaited(change, now).keys() - admitted
+        if not missing:
+            return True
+        # Keeping up with new writes is no progress: such a peer waits for something else, perhaps for this change.
+        copied = {id: each.copied_size for id, each in reports.items() if id in missing and not each.is_caught_up}
+        if change is not self._change or copied != self._copied:
+            self._change, self._copied, self._progress_at = change, copied, now
+        responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + RECENT / 2}
+        if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
+            # A member that recovers may be waiting for this very change, if it removes a dead one.
+            return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
+        if now < self._progress_at + _TIMEOUT:
+            return False
+        raise ChangeRefusedError(
+            "Error",
+            f"a majority would need {', '.join(sorted(missing))}, which the leader cannot reach or which is not "
+            "admitted (see its log). Start new peers first, remove dead members first, and change one member at a time",
+        )

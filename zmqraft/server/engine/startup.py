@@ -1,0 +1,101 @@
+"""Restores the core of a peer from its data after a start.
+
+See docs/protocol.md, "On start". If the state file and the log differ, the log is right.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from zmqraft import constants
+from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
+from zmqraft.core.log_terms import LogTerms
+from zmqraft.core.raft import Raft, Timing
+from zmqraft.errors import ConfigurationError, CorruptionError, RemoteProtocolError
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.peers.inbound import configurations_of
+
+
+def open_raft(
+    settings: Settings,
+    log: LogBase,
+    persistence: PersistenceBase,
+    last_applied: int,
+    now: float,
+    random: Random,
+    *,
+    is_admitted: bool,
+) -> Raft:
+    """Return the core for the data of a peer, whose state machine has applied the entries up to ``last_applied``.
+
+    Raises ConfigurationError if these entries are not in the log, and CorruptionError if the log contains a damaged
+    configuration.
+    """
+    if last_applied > log.last_index:
+        raise ConfigurationError(
+            f"the state machine has applied entries up to {last_applied}, but the log ends at {log.last_index}; "
+            "use the state machine's data that belongs to this log"
+        )
+    current_term, voted_for = persistence.current_term, persistence.voted_for
+    if current_term < log.last_term:
+        # A vote belongs to its term.
+        current_term, voted_for = log.last_term, None
+    return Raft(
+        settings.id,
+        configurations=recover_configurations(settings, log, persistence),
+        log=LogTerms(
+            snapshot_index=log.snapshot.index,
+            snapshot_term=log.snapshot.term,
+            last_index=log.last_index,
+            runs=log.term_runs(),
+        ),
+        current_term=current_term,
+        voted_for=voted_for,
+        commit_index=max(last_applied, log.snapshot.index),
+        now=now,
+        random=random,
+        timing=Timing(
+            election_min=settings.election_timeout_min / 1000,
+            election_max=settings.election_timeout_max / 1000,
+            election_start_extra=constants.ELECTION_TIMEOUT_START_EXTRA_MS / 1000,
+            heartbeat=settings.append_entries_heartbeat_interval / 1000,
+            vote_retry=settings.rpc_timeout / 1000,
+        ),
+        prevent_spiral_elections=settings.prevent_spiral_elections,
+        is_configuration_known=_is_configuration_known(log),
+        is_admitted=is_admitted,
+    )
+
+
+def _is_configuration_known(log: LogBase) -> bool:
+    """Return False if the log begins after a snapshot without a configuration, and does not contain one either.
+
+    Such snapshots have an unknown context; see `SnapshotContext.unknown`.
+    """
+    context = log.snapshot.context
+    came_without = context.peers is None and context.requests_forgotten_until > 0
+    return not came_without or any(index >= log.first_index for index in log.config_indexes())
+
+
+def recover_configurations(settings: Settings, log: LogBase, persistence: PersistenceBase) -> ConfigurationHistory:
+    """Return the configurations in the log, after that of the snapshot.
+
+    Without one in the snapshot, the state file has it, or else it follows from the first change. The peer's own list
+    may have been edited, so it counts only if nothing is stored.
+    """
+    later: list[tuple[int, ClusterConfiguration]] = []
+    for index in log.config_indexes():
+        if index >= log.first_index:
+            try:
+                later += configurations_of(log.read(index, index, 0))
+            except RemoteProtocolError as error:
+                raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
+    context = log.snapshot.context
+    if context.peers is not None:
+        return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, later)
+    base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
+    if (persistence.peers_index or 0) >= log.first_index or persistence.peers is None:
+        change = later[0][1] if later else base
+        base = ClusterConfiguration(change.old or change.peers)
+    return ConfigurationHistory(base, 0, later)

@@ -1,0 +1,265 @@
+"""Updates that are made through a peer in this process, and what its own state machine has returned for them.
+
+An update goes over the network to the leader, like that of any client, even if this peer leads. Its result is what this
+peer's state machine returns when it applies the entry. If there are no such updates, applying entries costs nothing
+extra.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import zmq
+
+from zmqraft.client.arguments import Bytes
+from zmqraft.client.clients import ZmqRaftClient
+from zmqraft.client.io.io_thread import check_process
+from zmqraft.errors import ClosedError, ResultForgottenError
+from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.request_id import new_request_id
+from zmqraft.server.config.settings import Settings
+
+__all__ = ["LocalUpdates", "PeersClient", "PrivateContext"]
+
+
+@dataclass(slots=True, eq=False)
+class _LocalUpdate:
+    """One update for which a caller in this process waits."""
+
+    request_id: bytes
+    future: Future[Any] = field(default_factory=Future)
+    #: Whether it was applied here after the call, and what the state machine returned.
+    is_applied: bool = False
+    result: Any = None
+
+
+class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
+    """Its ``instance()`` is for a peer's own clients. The application may exhaust or terminate the global context."""
+
+    _instance = None
+
+
+class PeersClient(ZmqRaftClient):
+    """A client that its peer tells who leads and who the members are, because the peer knows that earlier."""
+
+    def __init__(
+        self, peers: Iterable[tuple[str, str]], local_urls: Mapping[str, str] | None = None, **options: Any
+    ) -> None:
+        """``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`."""
+        local_urls = dict(local_urls or {})
+        super().__init__(dict(peers) | local_urls, context=PrivateContext.instance(), **options)
+        self._session.local_urls = local_urls
+
+    def stay_with(self, cluster_id: str | None) -> None:
+        """Ignore peers of other clusters. Call this before the first request."""
+        self._session.cluster_id = cluster_id
+
+    def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
+        """Remember the members, pairs of id and url, and turn to the leader if there is one. Raises ClosedError."""
+        self._driver.call(partial(self._session.follow, leader_id, peers))
+
+
+class LocalUpdates:
+    """Thread-safe. Only the thread that applies entries calls `applied` and `restored`."""
+
+    def __init__(
+        self, settings: Settings, last_applied: int, cluster_id: Callable[[], str | None] = lambda: None
+    ) -> None:
+        """``cluster_id`` returns the id of the peer's cluster. Updates do not go to other clusters."""
+        self._settings = settings
+        self._cluster_id = cluster_id
+        #: The index of the last entry that the state machine has applied. The peer's thread hears of it a little later.
+        self.last_applied = last_applied
+        self._peer_urls = settings.link_urls(dict(settings.peer_urls))
+        self._client: PeersClient | None = None
+        self._closed = False
+        self._reason: BaseException | None = None
+        self._process_id = os.getpid()
+        self._lock = threading.Lock()
+        self._updates: dict[bytes, list[_LocalUpdate]] = {}
+        #: (index, tie breaker, the future that ends when the entries up to there are applied).
+        self._waiting: list[tuple[int, int, Future[int]]] = []
+        self._sequence = itertools.count()
+
+    def update(self, data: Bytes, request_id: bytes | None, deadline_s: float | None) -> Future[Any]:
+        """See `ZmqRaft.update`."""
+        client = self._open_client()
+        update = _LocalUpdate(request_id or new_request_id())
+        with self._lock:
+            self._updates.setdefault(update.request_id, []).append(update)
+        try:
+            committing = client.submit_update(data, request_id=update.request_id, deadline_s=deadline_s)
+        except BaseException:
+            self._forget(update)
+            raise
+        update.future.add_done_callback(lambda future: committing.cancel() if future.cancelled() else None)
+        committing.add_done_callback(lambda future: self._committed(update, future))
+        return update.future
+
+    def wait_applied(self, index: int) -> Future[int]:
+        """See `ZmqRaft.wait_applied`."""
+        check_process(self._process_id, "peer")
+        future: Future[int] = Future()
+        with self._lock:
+            self._check_open()
+            heapq.heappush(self._waiting, (index, next(self._sequence), future))
+        self._wake()
+        return future
+
+    def read_index(self, deadline_s: float | None) -> Future[int]:
+        """See `ZmqRaft.read_index`."""
+        future: Future[int] = Future()
+        reading = self._open_client().submit_read_index(deadline_s=deadline_s)
+        future.add_done_callback(lambda ended: reading.cancel() if ended.cancelled() else None)
+        reading.add_done_callback(lambda read: self._confirmed(future, read))
+        return future
+
+    def cluster_changed(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
+        """Send the outstanding and all later requests to the leader, if there is one. Called in the peer's thread.
+
+        ``peer_urls`` are the urls of the current members by id. Those in the settings may all be gone.
+        """
+        with self._lock:
+            self._peer_urls = dict(peer_urls)
+            client = self._client
+        if client is not None:
+            with contextlib.suppress(ClosedError):
+                client.follow(leader_id, [*peer_urls.items()])
+
+    def applied(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
+        """Note that the state machine has applied a batch. ``results`` is what it returned for each entry, or None."""
+        # The results come first, so that a thread that sees the new index finds them.
+        if self._updates:
+            self._find_results(batch, results)
+        self.last_applied = batch.last_index
+        # A new waiter is registered first and then looks at the last applied index. Here the order is the opposite, so
+        # that no waiter is missed.
+        if self._waiting:
+            self._wake()
+
+    def restored(self, index: int) -> None:
+        """Note that a snapshot has replaced entries that were not applied."""
+        self.last_applied = index
+        if self._waiting:
+            self._wake()
+
+    def close(self, reason: BaseException | None = None) -> None:
+        """End everything that waits with ClosedError. ``reason`` is the error that has stopped the peer, if any."""
+        with self._lock:
+            self._closed, self._reason = True, reason
+            client, self._client = self._client, None
+            futures = [update.future for same in self._updates.values() for update in same]
+            futures += [future for _, _, future in self._waiting]
+            self._updates.clear()
+            self._waiting.clear()
+        if client is not None:
+            client.close()
+        for future in futures:
+            _fail(future, self._closed_error())
+
+    def known_peers(self) -> list[tuple[str, str]]:
+        """Return the id and url of each peer that a new client can ask who leads."""
+        members = self._peer_urls
+        urls = self._settings.link_urls(dict(self._settings.peer_urls)) | members
+        # This peer's own url comes first, because this peer knows who leads. Those that are only in the settings may
+        # have left long ago.
+        return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
+
+    def connect(self) -> PeersClient:
+        """Return a new client. The simulator replaces this."""
+        settings = self._settings
+        client = PeersClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
+        client.stay_with(self._cluster_id())
+        return client
+
+    def _open_client(self) -> PeersClient:
+        check_process(self._process_id, "peer")
+        with self._lock:
+            self._check_open()
+            if self._client is None:
+                self._client = self.connect()
+            return self._client
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise self._closed_error()
+
+    def _closed_error(self) -> ClosedError:
+        return ClosedError("the peer is closed" if self._reason is None else f"the peer has failed: {self._reason}")
+
+    def _forget(self, update: _LocalUpdate) -> None:
+        with self._lock:
+            same = self._updates.get(update.request_id, [])
+            if update in same:
+                same.remove(update)
+            if not same:
+                self._updates.pop(update.request_id, None)
+
+    # --- in the client's thread -------------------------------------------------------------------------------------
+
+    def _committed(self, update: _LocalUpdate, committing: Future[int]) -> None:
+        try:
+            index = committing.result()
+            self.wait_applied(index).add_done_callback(lambda applied: self._finish(update, index, applied))
+        except Exception as error:
+            self._forget(update)
+            _fail(update.future, self._closed_error() if self._closed else error)
+
+    def _confirmed(self, future: Future[int], reading: Future[int]) -> None:
+        try:
+            self.wait_applied(reading.result()).add_done_callback(lambda applied: _copy(applied, future))
+        except Exception as error:
+            _fail(future, self._closed_error() if self._closed else error)
+
+    # --- when something was applied, in any thread ------------------------------------------------------------------
+
+    def _find_results(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
+        with self._lock:
+            for position in range(len(batch)):
+                for update in self._updates.get(batch.request_id(position), ()):
+                    update.is_applied = True
+                    update.result = None if results is None else results[position]
+
+    def _wake(self) -> None:
+        due = []
+        with self._lock:
+            while self._waiting and self._waiting[0][0] <= self.last_applied:
+                due.append(heapq.heappop(self._waiting)[2])
+        for future in due:
+            _settle(future, self.last_applied)
+
+    def _finish(self, update: _LocalUpdate, index: int, applied: Future[int]) -> None:
+        self._forget(update)
+        if applied.exception() is not None:
+            _copy(applied, update.future)
+        elif update.is_applied:
+            _settle(update.future, update.result)
+        else:
+            _fail(update.future, ResultForgottenError(index))
+
+
+def _copy(source: Future[Any], future: Future[Any]) -> None:
+    """Give a future the outcome of another one, which has ended."""
+    if (error := source.exception()) is not None:
+        _fail(future, error)
+    else:
+        _settle(future, source.result())
+
+
+def _settle(future: Future[Any], result: Any) -> None:
+    if not future.done() and future.set_running_or_notify_cancel():
+        future.set_result(result)
+
+
+def _fail(future: Future[Any], error: BaseException) -> None:
+    if not future.done() and future.set_running_or_notify_cancel():
+        future.set_exception(error)

@@ -1,0 +1,403 @@
+"""Changes the data of a peer that is not running: compacts its log, skips entries, or gives it new members.
+
+**New members** are the last resort if the majority of a cluster is lost. This is outside of Raft, whose safety depended
+on that majority:
+
+- Entries of the survivor that were never committed count as committed afterwards. Entries that only the others had are
+  lost.
+- The others must never come back with their data. The new configuration has a term far above those that they have seen,
+  so that none of their entries can seem to follow it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import importlib
+import importlib.util
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePath
+from types import ModuleType
+from typing import Any, TypeVar
+
+from zmqraft.api import SnapshotContext, StateMachineBase
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
+from zmqraft.protocol.url import parse_url
+from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.engine.startup import recover_configurations
+from zmqraft.server.runtime.builder import open_log, open_persistence
+from zmqraft.server.runtime.compaction import configuration_at, pieces_of
+from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
+from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
+from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.overlay import ShadowFileSystem
+from zmqraft.storage.fs.rotation import keep_copy
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.snapshots import NEXT_SUFFIX
+
+_T = TypeVar("_T")
+
+#: How far the new term is above the last one that is known here. The others may have gone on without this peer.
+_TERM_MARGIN = 1000
+
+
+def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
+    """Raise ConfigurationError if there is no log, since opening it would create one."""
+    try:
+        if not LogDirectory(fs, str(data.log_path)).index_files():
+            raise ConfigurationError(f"there is no log at {data.log_path}; check the data directory of the peer")
+    except OSError as error:
+        raise StorageError(f"cannot read {data.log_path}: {describe(error)}") from error
+
+
+def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> int:
+    if fs.kind(str(data.state_path)) is None:
+        return 0
+    with contextlib.closing(StatePersistence.open(data.state_path, fs=fs)) as state:
+        return state.last_applied
+
+
+# --- compaction -----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Compaction:
+    """The result: the current snapshot, whether it is new, and the files that are no longer needed."""
+
+    index: int
+    term: int
+    size: int
+    is_new: bool
+    removable_files: list[str]
+
+
+def load_state_machine(name: str, options: Mapping[str, Any]) -> StateMachineBase:
+    """Create an instance of ``module:Class`` or ``path/to/file.py:Class``, with ``options`` as keyword arguments.
+
+    Raises ConfigurationError if there is no such class, or if it is not a state machine.
+    """
+    try:
+        return load_class(name, StateMachineBase)(**options)  # type: ignore[type-abstract]
+    except TypeError as error:
+        raise ConfigurationError(f"{name!r} does not accept the options {sorted(options)}: {error}") from error
+
+
+def load_class(name: str, base: type[_T]) -> type[_T]:
+    """Return the class ``module:Class`` or ``path/to/file.py:Class``.
+
+    Raises ConfigurationError if there is none, or if it is not derived from ``base``.
+    """
+    module_name, _, class_name = name.rpartition(":")
+    if not module_name or not class_name:
+        raise ConfigurationError(f"a class must be given as module:Class or file.py:Class, not {name!r}")
+    try:
+        module = _load_file(module_name) if module_name.endswith(".py") else importlib.import_module(module_name)
+    except (ImportError, OSError) as error:
+        raise ConfigurationError(f"cannot load {name!r}: {error}") from error
+    found = getattr(module, class_name, None)
+    if not isinstance(found, type) or not issubclass(found, base):
+        raise ConfigurationError(f"{name!r} is not a class derived from {base.__name__}")
+    return found
+
+
+def _load_file(path: str) -> ModuleType:
+    spec = importlib.util.spec_from_file_location(Path(path).stem, path)
+    if spec is None or spec.loader is None:
+        raise ImportError(f"{path} is not a Python file")
+    module = importlib.util.module_from_spec(spec)
+    # As in an import, this comes before the module runs, because dataclasses in it look the module up.
+    sys.modules[spec.name] = module
+    spec.loader.exec_module(module)
+    return module
+
+
+def compact_offline(
+    settings: Settings,
+    make_machine: Callable[[], StateMachineBase],
+    *,
+    index: int | None = None,
+    force: bool = False,
+    prune: bool = False,
+) -> Compaction:
+    """Compact the log up to the last entry that is known to be committed.
+
+    The caller may name a committed ``index`` instead. Without ``force``, the log is compacted only up to the prune
+    index. With ``prune``, files that are no longer needed are deleted.
+
+    Raises ConfigurationError if the data directory is in use or has no log, if no entry is known to be committed, or if
+    the state machine does not support this. Raises CorruptionError or StorageError if the data cannot be used.
+    """
+    _check_log(settings.data)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(lock_directory(settings.data.directory))
+        log = stack.enter_context(contextlib.closing(open_log(settings)))
+        machine = stack.enter_context(contextlib.closing(make_machine()))
+        committed = _last_committed(settings, log, machine) if index is None else index
+        if not log.snapshot.index <= committed <= log.last_index:
+            raise ConfigurationError(
+                f"index {committed} is outside of the log, which has entries {log.first_index} to {log.last_index}"
+            )
+        target = committed if force else min(committed, log.prune_index)
+        is_new = target > log.snapshot.index
+        if is_new:
+            _compact(settings, log, machine, target)
+        files = log.removable_files()
+        if prune and (remove := log.begin_prune()) is not None:
+            remove()
+        return Compaction(log.snapshot.index, log.snapshot.term, log.snapshot.size, is_new, files)
+
+
+def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase) -> int:
+    """Return the last entry that is known to be committed, since only such entries may go into a snapshot.
+
+    The state machine knows what it has applied, and a peer that is alone in its cluster has committed its whole log.
+    """
+    known = max(log.snapshot.index, machine.last_applied, min(_stored_last_applied(settings.data), log.last_index))
+    with contextlib.closing(open_persistence(settings)) as persistence:
+        members = recover_configurations(settings, log, persistence).current.urls
+    if set(members) == {settings.id}:
+        return log.last_index
+    if known == log.snapshot.index and log.last_index > known:
+        raise ConfigurationError(
+            f"it is not known which of the entries {log.first_index} to {log.last_index} are committed; name an index "
+            "that the cluster has applied (see zmqraft info)"
+        )
+    return known
+
+
+def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index: int) -> None:
+    if machine.last_applied > index:
+        raise ConfigurationError(
+            f"the state machine has applied entries up to {machine.last_applied}, and cannot go back to {index}"
+        )
+    with contextlib.closing(open_persistence(settings)) as persistence:
+        term = persistence.current_term
+        at, configuration = recover_configurations(settings, log, persistence).base
+    log.feed_state_machine(GuardedStateMachine(machine, settings.data.directory), index, term)
+    view = machine.snapshot()
+    if view is None:
+        raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
+    members, members_index = configuration_at(index, log, (configuration, at))
+    context = SnapshotContext(
+        members.to_value(), members_index, log.packed_requests(index), log.requests_forgotten_until
+    )
+    snapshot = log.begin_snapshot(index, context)(pieces_of(view))
+    log.sync()
+    log.begin_compaction(snapshot)()
+    log.compact(snapshot)
+
+
+# --- skipped entries ------------------------------------------------------------------------------------------------
+
+
+def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
+    """Let the state machine skip the entries at these indexes, and return the entries.
+
+    Raises ConfigurationError, and changes nothing, if the data directory is in use or has no log, or if an entry cannot
+    be skipped. Raises CorruptionError or StorageError if the data cannot be read or written.
+    """
+    _check_log(data)
+    with lock_directory(data.directory):
+        skipped = SkippedEntries.load(data.directory)
+        # Use a shadow, so that nothing in the log changes, not even what a start would repair.
+        log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=ShadowFileSystem(OS_FILE_SYSTEM))
+        with contextlib.closing(log):
+            entries = [_find_entry(log, index) for index in indexes]
+        skipped.terms.update((entry.index, entry.term) for entry in entries)
+        skipped.store()
+        return entries
+
+
+def _find_entry(log: FileLog, index: int) -> LogEntry:
+    if index > log.last_index:
+        raise ConfigurationError(
+            f"entry {index} is not in the log at {log.path}, which ends with entry {log.last_index}. If other peers "
+            "fail on it, let them skip it and start all peers: this one gets the entry, fails, and can then skip it too"
+        )
+    if index <= log.snapshot.index:
+        raise ConfigurationError(
+            f"entry {index} cannot be skipped: the state machine of this peer starts from a snapshot of entry "
+            f"{log.snapshot.index}, which contains it. If other peers fail on the entry, replace this peer"
+        )
+    entry = log.read(index, index, 1).entry(0)
+    if entry.type is not EntryType.STATE:
+        raise ConfigurationError(f"{describe_entry(entry)} cannot be skipped: only updates of clients can")
+    return entry
+
+
+# --- new members ----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class RecoveryPlan:
+    """What would change, and what the operator has to know before agreeing."""
+
+    peer_id: str
+    #: The current configuration, which may be a joint one, and the new one.
+    before: ClusterConfiguration
+    after: ClusterConfiguration
+    #: The index of the entry with the current configuration.
+    before_index: int
+    last_index: int
+    last_term: int
+    #: Entries up to here are known to be committed. Nobody here knows about the later ones.
+    committed: int
+    #: The term of the new configuration.
+    term: int
+    #: The paths of the files that change.
+    files: tuple[str, ...] = ()
+    #: The paths of snapshots that refuse request ids up to a time in the future. They are reset to the present.
+    future_snapshots: tuple[str, ...] = ()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether there is anything to do."""
+        return self.before.is_joint or self.before.urls != self.after.urls or bool(self.future_snapshots)
+
+
+@dataclass(frozen=True)
+class Recovery:
+    """What was done: the index of the current configuration's entry, the last term of the log, whether the entry is
+    new, and the copies that were kept, as (file, copy)."""
+
+    index: int
+    term: int
+    is_new: bool
+    copies: tuple[tuple[str, str], ...]
+
+
+def recover_offline(
+    settings: Settings,
+    peers: Sequence[tuple[str, str]] | None,
+    confirm: Callable[[RecoveryPlan], bool],
+    *,
+    fs: FileSystem = OS_FILE_SYSTEM,
+) -> Recovery | None:
+    """Make ``peers`` the members in the log of a peer, if ``confirm`` agrees to the plan.
+
+    ``peers`` are pairs of id and url, by default only this peer. If there is nothing to change, ``confirm`` is not
+    called. If it disagrees, nothing changes, and the result is None. Every file is copied before it changes.
+
+    Raises ConfigurationError if the data directory is in use or has no log, or if the list of peers makes no sense.
+    Raises CorruptionError or StorageError if the data cannot be used or written.
+    """
+    if fs.kind(str(settings.data.raft_path)) != "file":
+        raise ConfigurationError(f"there is no data of peer {settings.id!r}: {settings.data.raft_path} is missing")
+    _check_log(settings.data, fs)
+    with lock_directory(settings.data.directory, fs=fs):
+        plan = _examine(settings, peers, fs)
+        if not plan.is_new:
+            return Recovery(plan.before_index, plan.last_term, False, ())
+        return _carry_out(settings, plan, fs) if confirm(plan) else None
+
+
+def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: FileSystem) -> RecoveryPlan:
+    """Open everything as at a start, but without changing it."""
+    shadow = ShadowFileSystem(fs)
+    try:
+        with (
+            contextlib.closing(open_persistence(settings, fs=shadow)) as state,
+            contextlib.closing(open_log(settings, fs=shadow, allocation_size=0)) as log,
+        ):
+            if log.last_index == 0:
+                raise ConfigurationError(f"the log at {log.path} is empty, so there is nothing to recover")
+            history = recover_configurations(settings, log, state)
+            plan = RecoveryPlan(
+                peer_id=settings.id,
+                before=history.current,
+                after=_new_configuration(settings, history.current, peers),
+                before_index=history.current_index,
+                last_index=log.last_index,
+                last_term=log.last_term,
+                committed=min(max(_stored_last_applied(settings.data, shadow), log.snapshot.index), log.last_index),
+                term=max(state.current_term, log.last_term) + _TERM_MARGIN,
+                future_snapshots=_future_snapshots(settings.data, fs),
+            )
+    except StorageError as error:
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EROFS:
+            raise ConfigurationError(
+                f"a crash has interrupted a change of {settings.data.log_path}, which only the peer can finish: start "
+                "it (without a majority, it can do no harm), stop it, and try again"
+            ) from error
+        raise
+    changed = [path for path in shadow.changed if fs.kind(path) == "file"]
+    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.future_snapshots])))
+
+
+def _future_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
+    """Return the paths of the snapshots that would refuse new request ids, because clocks were ahead."""
+    found = []
+    for path in (str(data.snapshot_path), f"{data.snapshot_path}{NEXT_SUFFIX}"):
+        # Opening the log has checked the current snapshot, and a peer discards a pending one that is damaged.
+        with (
+            contextlib.suppress(FileNotFoundError, CorruptionError),
+            contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
+        ):
+            if snapshot.requests_forgotten_until > fs.now_seconds() + 1:
+                found.append(path)
+    return tuple(found)
+
+
+def _new_configuration(
+    settings: Settings, before: ClusterConfiguration, peers: Sequence[tuple[str, str]] | None
+) -> ClusterConfiguration:
+    configured = settings.own_address
+    own_url = before.urls.get(settings.id) if configured is None else configured.url
+    if peers is None:
+        # Prefer a url from the configuration, because nobody may be able to connect to the one that is bound.
+        return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
+    try:
+        after = ClusterConfiguration.from_value(list(peers))
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
+    if settings.id not in after:
+        members = ", ".join(sorted(after.urls))
+        raise ConfigurationError(
+            f"this is the data of {settings.id!r}, so the new members must include it, not only {members}"
+        )
+    if configured is not None and after.urls[settings.id] != configured.url:
+        raise ConfigurationError(
+            f"the url of {settings.id!r} is {after.urls[settings.id]} in the list of new members, but {configured.url} "
+            "in its settings; use the same url"
+        )
+    return after
+
+
+def _carry_out(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recovery:
+    """Write the new configuration to the log, and then to the state file.
+
+    After a crash in between, the next start adapts the state file to the log.
+    """
+    copies = tuple((path, _keep_copy(settings, path, fs)) for path in plan.files)
+    for path in plan.future_snapshots:
+        with contextlib.closing(SnapshotFile.open(path, fs=fs)) as old:
+            context = replace(old.context, requests_forgotten_until=int(fs.now_seconds()) - 1)
+            SnapshotFile.create(path, old.index, old.term, old.chunks(), fs=fs, context=context).close()
+    peers, request_id = plan.after.to_value(), new_request_id(fs.now_seconds())
+    with (
+        contextlib.closing(open_persistence(settings, fs=fs)) as state,
+        contextlib.closing(open_log(settings, fs=fs)) as log,
+    ):
+        index = log.last_index + 1
+        entry = LogEntry(index, plan.term, EntryType.CONFIG, request_id, encode_json(peers))
+        log.append(EntryBatch.from_entries([entry]))
+        log.sync()
+        state.update_peers(peers, request_id, index)
+        # This peer has written an entry of this term by itself, so no other peer may get its vote for the term.
+        state.update_vote(plan.term, settings.id)
+        state.update_admission(replace(AdmissionRecord.decode(state.admission), is_admitted=True).encode())
+    return Recovery(index, plan.term, True, copies)
+
+
+def _keep_copy(settings: Settings, path: str, fs: FileSystem) -> str:
+    """Copy a file before it changes. Copies of the log's files go next to its directory, where nothing else belongs."""
+    folder, log_path = PurePath(path).parent, settings.data.log_path
+    try:
+        return keep_copy(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))
+    except OSError as error:
+        raise StorageError(f"cannot copy {path}, so nothing was changed: {describe(error)}") from error

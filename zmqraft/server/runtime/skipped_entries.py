@@ -1,0 +1,161 @@
+"""Handles a log entry on which the state machine fails: names it, and lets the state machine skip it.
+
+Every peer applies the same entries, so one entry can stop the whole cluster, again at each start. `zmqraft skip` then
+writes the index of the entry into the file ``skipped.json`` of every data directory. The entry stays in the log, and
+its request id stays known. Only the state machine gets an empty entry instead.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.errors import CorruptionError, PeerFailedError, StorageError, shown
+from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.protocol.request_id import request_id_to_base64
+from zmqraft.storage import OS_FILE_SYSTEM
+from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class SkippedEntries:
+    """The content of the file ``skipped.json``."""
+
+    path: Path
+    #: The term of each entry to skip, by its index. An entry of another term at that index is another entry.
+    terms: dict[int, int] = field(default_factory=dict)
+    #: The first and last index of the batch on which the state machine has failed, until it has applied them. It gets
+    #: these entries one at a time, so that the next failure tells which one it is.
+    suspects: tuple[int, int] = (0, 0)
+
+    @classmethod
+    def load(cls, directory: Path) -> SkippedEntries:
+        """Read the file in a data directory, if there is one. Raises CorruptionError, StorageError."""
+        path = directory / "skipped.json"
+        try:
+            content = json.loads(path.read_bytes())
+            first, last = map(int, content["suspects"])
+            return cls(path, {int(index): int(term) for index, term in content["skipped"]}, (first, last))
+        except FileNotFoundError:
+            return cls(path)
+        except OSError as error:
+            raise StorageError(f"cannot read {path}: {describe(error)}") from error
+        except (ValueError, TypeError, KeyError) as error:
+            raise CorruptionError(
+                f"{path} is damaged: replace it with that of another peer, or delete it if no other peer has one",
+                path=str(path),
+            ) from error
+
+    def store(self) -> None:
+        """Replace the file. When this returns, it is durable. Raises StorageError."""
+        content = json.dumps({"skipped": sorted(self.terms.items()), "suspects": self.suspects}).encode()
+        temporary = f"{self.path}{TEMPORARY_SUFFIX}"
+        try:
+            handle = OS_FILE_SYSTEM.open(temporary, write=True, truncate=True)
+            try:
+                OS_FILE_SYSTEM.pwrite(handle, content, 0)
+                OS_FILE_SYSTEM.fdatasync(handle)
+            finally:
+                OS_FILE_SYSTEM.close(handle)
+            replace_file(OS_FILE_SYSTEM, temporary, str(self.path), kept_max=0)
+        except OSError as error:
+            raise StorageError(f"cannot write {self.path}: {describe(error)}") from error
+
+
+class GuardedStateMachine(StateMachineBase):
+    """Passes entries to another state machine, except those to skip, and names the entry on which it fails."""
+
+    def __init__(self, machine: StateMachineBase, directory: Path) -> None:
+        """``directory`` is the peer's data directory. Raises CorruptionError or StorageError if its list is damaged."""
+        self._machine = machine
+        self._directory = directory
+        self._skipped = SkippedEntries.load(directory)
+
+    @property
+    def last_applied(self) -> int:
+        """The last applied index of the other state machine."""
+        return self._machine.last_applied
+
+    def snapshot(self) -> bytes | Iterable[bytes] | None:
+        """Take a snapshot of the other state machine."""
+        return self._machine.snapshot()
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        """Restore the other state machine."""
+        self._machine.restore(snapshot)
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
+        """Apply the entries. Raises PeerFailedError if the other state machine fails, unless it raises StorageError."""
+        entries = self._without_skipped(entries)
+        first, last = self._skipped.suspects
+        if entries.last_index < first or last < entries.first_index:
+            return self._apply(entries, term)
+        results: list[Any] = []
+        for index in range(entries.first_index, entries.last_index + 1):
+            result = self._apply(entries.slice(index, index), term)
+            results.extend([None] if result is None else result)
+        if entries.last_index >= last:
+            self._suspect(0, 0)
+        return results
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the status of the other state machine, and which entries it skips."""
+        return {"skippedEntries": sorted(self._skipped.terms), **self._machine.status()}
+
+    def _suspect(self, first: int, last: int) -> None:
+        self._skipped.suspects = (first, last)
+        try:
+            self._skipped.store()
+        except StorageError as error:
+            logger.warning("%s", error)
+
+    def _without_skipped(self, entries: EntryBatch) -> EntryBatch:
+        for index, term in self._skipped.terms.items():
+            position = index - entries.first_index
+            if 0 <= position < len(entries) and entries.term(position) == term:
+                empty = EntryBatch.from_entries([LogEntry.checkpoint(index, term)])
+                before, after = entries.slice(0, index - 1), entries.slice(index + 1, entries.last_index)
+                entries = EntryBatch.join([part for part in (before, empty, after) if len(part)])
+        return entries
+
+    def _apply(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
+        try:
+            return self._machine.apply_entries(entries, term)
+        except StorageError:
+            raise
+        except Exception as error:
+            raise PeerFailedError(self._explain(entries, shown(error))) from error
+
+    def _explain(self, entries: EntryBatch, reason: str) -> str:
+        first, last = entries.first_index, entries.last_index
+        self._suspect(first, last)
+        if len(entries) > 1:
+            return (
+                f"the state machine failed on one of the entries {first} to {last}: {reason}. Start the peer again "
+                "to find out which: it will then apply them one at a time"
+            )
+        entry = entries.entry(0)
+        failure = f"the state machine failed on {describe_entry(entry)}: {reason}"
+        text = f"{failure}. If this happens at every start, correct the state machine"
+        if not entry.is_state:
+            return f"{text}: it gets entries of all types, and entries of this type cannot be skipped"
+        command = f"zmqraft skip {shlex.quote(str(self._directory))} {entry.index}"
+        return (
+            f"{text}, or skip the entry on all peers: stop them, run `{command}` and the same for the data directory "
+            "of each other peer, and start them again"
+        )
+
+
+def describe_entry(entry: LogEntry) -> str:
+    """Return a text with the index, type, request id and size of an entry."""
+    request_id = request_id_to_base64(entry.request_id)
+    return f"entry {entry.index} (type {entry.type.name}, request id {request_id}, {len(entry.data)} bytes)"

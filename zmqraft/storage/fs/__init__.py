@@ -1,0 +1,1 @@
+"""File system access, and the building blocks that all file formats share."""

@@ -1,0 +1,573 @@
+"""The log of a peer on disk: index files of fixed capacity in a tree of directories, and a snapshot below them.
+
+The log opens again after a crash at any moment, because every change follows an order:
+
+- **Append.** `append` writes the data of the entries, then their checksums, then their offsets. `sync` makes them
+  durable with one fdatasync. If a crash comes before that, the checksums tell what is lost (see `torn_tail`).
+- **Next file.** Only the newest file can have unsynced entries. It is synced, and then marked as closed, before the
+  next one is made. The next one's header, name and directories are durable before its first entry is written.
+- **Room.** The newest file is allocated ahead of the entries, so that a sync does not have to write the file's size.
+- **Preparation.** `prepare` makes the next file ahead of time and allocates more of the newest one, perhaps in another
+  thread. The next file has another name until it is needed, and is then renamed into place.
+- **Truncation.** `truncate_after` removes entries from the end, durably. It empties the newest file first, and cuts the
+  file with the new last entry last. Only then does it unlink the emptied files, newest first. So a crash in between
+  leaves a longer log, but never a gap.
+- **Compaction.** The new snapshot is written next to the old one and renamed over it, durably. Only then does the first
+  index move up. `begin_prune` then unlinks the files below it, oldest first. If the snapshot lacks their request ids,
+  they stay until these are forgotten.
+- **A leader's snapshot** is also written next to the old one and renamed over it. If the log does not contain the
+  snapshot's last entry, the log directory is renamed, and an empty log takes its place. After a crash in between, the
+  log ends below the snapshot or has another term at its index, and opening the log finishes the replacement (see
+  `log_opening`).
+- **Failure.** After a failed write or sync, nothing is written any more, and nothing is tried again. `failure` has the
+  reason.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from pathlib import PurePath
+from typing import Final, NamedTuple
+
+from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
+from zmqraft.constants import (
+    INDEX_FILE_CAPACITY,
+    INDEX_FILE_CAPACITY_MAX,
+    INDEX_FILE_DATA_SIZE_MAX,
+    REQUEST_ID_CACHE_MAX,
+    REQUEST_ID_TTL_MS,
+    ROTATED_FILES_MAX,
+)
+from zmqraft.errors import ConfigurationError, StorageError
+from zmqraft.protocol import EntryBatch
+from zmqraft.storage.fs.data_directory import DiskSpace
+from zmqraft.storage.fs.failure import explained
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
+from zmqraft.storage.fs.rotation import old_names, remove_old
+from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.index_file import IndexFile
+from zmqraft.storage.log.indexed_log import IndexedLog, ReceiverBase
+from zmqraft.storage.log.opening import LogContents, capacity_at, give_way, log_capacity, open_log
+from zmqraft.storage.log.snapshots import LogSnapshots, own_file
+from zmqraft.storage.log.tail_cache import TAIL_CACHE_SIZE_MAX, TailCache
+from zmqraft.storage.log.torn_tail import Findings
+from zmqraft.storage.request_index import RequestIndex
+
+__all__ = ["FileLog"]
+
+_log = logging.getLogger(__name__)
+
+#: At most this many index files are open at once.
+_OPEN_FILES_MAX: Final = 64
+#: Files are allocated ahead in steps of this many bytes. If an append has to wait for it, it is only a quarter.
+_ALLOCATION_SIZE: Final = 4 << 20
+#: Zeros are written into the next file if the average batch in the file before was smaller than this. They make its
+#: syncs up to three times as fast. If each sync writes more, the disk is busy anyway.
+_FILLED_BATCH_SIZE_MAX: Final = 128 << 10
+
+
+_FIRST_INDEX: Final = attrgetter("first_index")
+
+
+class _Limits(NamedTuple):
+    """See `FileLog.open`."""
+
+    capacity: int
+    data_size_max: int
+    open_files_max: int
+    tail_cache_size_max: int
+    allocation_size: int
+
+
+class FileLog(IndexedLog):
+    """The log on disk. Use `FileLog.open` to get one.
+
+    Only one thread may use it at a time. Exceptions are `prepare`, `find_snapshot`, and the functions that the
+    ``begin_...`` methods return.
+    """
+
+    _indexes: LogContents
+
+    def __init__(
+        self,
+        directory: LogDirectory,
+        contents: LogContents,
+        snapshot: SnapshotBase,
+        snapshots: LogSnapshots,
+        limits: _Limits,
+    ) -> None:
+        """Use `open` instead."""
+        super().__init__(f"the log {directory.path}", contents, snapshot, contents.last_index)
+        self._directory = directory
+        self._space = DiskSpace(directory.fs, directory.path)
+        self._files = contents.files
+        self._snapshots = snapshots
+        self._limits = limits
+        # Whether the newest file has unsynced writes. The other files never have any.
+        self._dirty = False
+        # Held from `begin_sync` until the sync has returned.
+        self._syncing = threading.Lock()
+        self._tail = TailCache(limits.tail_cache_size_max)
+        # Open files except for the newest, in the order of their last use.
+        self._recent: OrderedDict[int, IndexFile] = OrderedDict()
+        self._closed = False
+        # Whether removing an old log has failed, so that it is not tried again and again.
+        self._keeps_old_logs = False
+        # The next file, made ahead. After a truncation, or if a file was started early, it may belong further behind.
+        self._spare: IndexFile | None = None
+        # The number of writes to the newest file.
+        self._batch_count = 0
+        # Held while files are made, allocated, added, removed or cut.
+        self._files_lock = threading.Lock()
+        # Whether the peer waits for that lock, so that `prepare` gives it back soon; see `_locked_files`.
+        self._awaits_files = False
+        # Held while unneeded files are removed, and while a snapshot replaces the log.
+        self._removing = threading.Lock()
+
+    @classmethod
+    def open(
+        cls,
+        path: str | PurePath,
+        snapshot_path: str | PurePath,
+        *,
+        capacity: int = INDEX_FILE_CAPACITY,
+        request_id_ttl: int | None = REQUEST_ID_TTL_MS,
+        request_id_cache_max: int | None = REQUEST_ID_CACHE_MAX,
+        data_size_max: int = INDEX_FILE_DATA_SIZE_MAX,
+        open_files_max: int = _OPEN_FILES_MAX,
+        tail_cache_size_max: int = TAIL_CACHE_SIZE_MAX,
+        allocation_size: int = _ALLOCATION_SIZE,
+        old_snapshots_max: int = ROTATED_FILES_MAX,
+        must_exist: bool = False,
+        fs: FileSystem = OS_FILE_SYSTEM,
+    ) -> FileLog:
+        """Open the log in the directory ``path`` and its snapshot, or make them. Everything in them is then durable.
+
+        - ``capacity``: entries per file, a power of two. An existing log keeps its own capacity.
+        - ``request_id_ttl``: how long request ids are remembered, in milliseconds, by the times in the ids. None means
+          forever. If there are more than ``request_id_cache_max``, they are forgotten earlier.
+        - ``data_size_max``: the entries in one file have fewer bytes than this.
+        - ``open_files_max``: how many index files may be open at once.
+        - ``tail_cache_size_max``: about how many bytes of memory the newest entries may use.
+        - ``allocation_size``: the newest file is allocated ahead in steps of this many bytes. With 0, files grow as
+          they are written.
+        - ``old_snapshots_max``: how many replaced snapshots are kept, and how many replaced logs.
+        - ``must_exist``: do not make a new log.
+
+        Raises ConfigurationError if the capacity is invalid, a log that must exist does not, or a running peer uses the
+        log; CorruptionError if files are damaged; and StorageError if files cannot be opened, read or made.
+        """
+        if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or capacity & (capacity - 1):
+            raise ConfigurationError(
+                f"the capacity of index files must be a power of two up to {INDEX_FILE_CAPACITY_MAX}, not {capacity}"
+            )
+        # Opening a log repairs what looks unfinished. In the log of a running peer, that would destroy entries.
+        if fs.is_locked_by_another(str(PurePath(path).parent)):
+            raise ConfigurationError(f"the log {path} is in use by another process; stop that one, or open a copy")
+        directory = LogDirectory(fs, str(PurePath(path)))
+        snapshots = LogSnapshots(fs, snapshot_path, old_snapshots_max)
+        with explained(f"open the log {directory.path}"), contextlib.ExitStack() as stack:
+            if must_exist:
+                directory.check_exists()
+            snapshot = snapshots.open()
+            stack.callback(snapshot.close)
+            requests = RequestIndex(request_id_ttl, request_id_cache_max, fs.now_seconds)
+            contents = open_log(directory, directory.index_files(), snapshot, capacity, requests, Findings())
+            stack.callback(contents.close)
+            if not contents.files:
+                first_index = snapshot.index + 1
+                contents.files.append(directory.create_file(first_index, capacity_at(first_index, capacity)))
+            directory.end_replacing()
+            newest = contents.files[-1]
+            newest.fill(newest.data_size + allocation_size // 4)
+            stack.pop_all()
+        first = contents.files[0]
+        capacity = log_capacity(first.first_index, first.capacity, capacity)
+        limits = _Limits(capacity, data_size_max, open_files_max, tail_cache_size_max, allocation_size)
+        return cls(directory, contents, snapshot, snapshots, limits)
+
+    # --- reading --------------------------------------------------------------------------------------------------
+
+    @property
+    def path(self) -> str:
+        """The directory of the index files."""
+        return self._directory.path
+
+    @property
+    def capacity(self) -> int:
+        """The capacity of an index file that starts at a multiple of it. Other files have less."""
+        return self._limits.capacity
+
+    def read(self, first: int, last: int, size_max: int) -> EntryBatch:
+        self._check_range(first, last)
+        self._check_open()
+        cached = self._tail.read(first, last, size_max)
+        if cached is not None:
+            return cached
+        file = self._files[self._position_of(first)]
+        with explained(f"read {file.path}"):
+            self._use(file)
+            return file.read(first, min(last, file.last_index), size_max)
+
+    def index_files(self) -> list[tuple[str, int, int]]:
+        """Return ``(path, first index, last index)`` of every file, including those below the first index, which are
+        kept for their request ids."""
+        return [(file.path, file.first_index, file.last_index) for file in self._files]
+
+    # --- writing --------------------------------------------------------------------------------------------------
+
+    def append(self, batch: EntryBatch) -> None:
+        runs = self._check_append(batch)
+        if not runs:
+            return
+        if batch.size >= self._limits.data_size_max:
+            self._check_entry_sizes(batch)
+        # This does the same as `writing`, and so does `sync`, but without its calls, which would delay every update.
+        try:
+            self._write(batch)
+            self._indexes.note(batch, runs)
+            self._tail.append(batch)
+        except BaseException as error:
+            self.write_failed(f"append entries {batch.first_index} to {batch.last_index}", error)
+            raise
+        # What readers see. An append that fails halfway does not change it.
+        self._last_index = batch.last_index
+
+    def _check_entry_sizes(self, batch: EntryBatch) -> None:
+        start, size_max = 0, self._limits.data_size_max
+        for index, end in enumerate(batch.ends, batch.first_index):
+            if end - start >= size_max:
+                raise ValueError(f"entry {index} has {end - start} bytes, but must have fewer than {size_max}")
+            start = end
+
+    def _write(self, batch: EntryBatch) -> None:
+        while len(batch):
+            file = self._files[-1]
+            room = self._limits.data_size_max - file.data_size - 1
+            count = min(file.capacity - file.count, batch.count_within(room))
+            if count == 0:
+                self._start_file(batch.first_index)
+                continue
+            part = batch.slice(batch.first_index, batch.first_index + count - 1)
+            size = file.data_size + part.size
+            if size > file.allocated and self._limits.allocation_size:
+                file.allocate(size + self._limits.allocation_size // 4)
+            self._batch_count += 1
+            mark = MARK_NONE if self._dirty else self._mark()
+            self._dirty = True
+            file.write(part, mark)
+            if count == len(batch):
+                return
+            batch = batch.slice(batch.first_index + count, batch.last_index)
+
+    def _mark(self) -> int:
+        """Return the mark for the first entry after a sync; see `checksum_segment`."""
+        if self._syncing.locked():
+            return MARK_SYNCING
+        # If the last sync has failed, it set `failure` before it released the lock.
+        self.check_writable()
+        return MARK_DURABLE
+
+    def _start_file(self, first_index: int) -> None:
+        """Make the newest file durable, then add the next one."""
+        self._batch_count = 0
+        self._wait_for_sync()
+        self._sync_newest()
+        full = self._files[-1]
+        with self._locked_files():
+            full.finish()
+            if self._spare is not None and self._spare.first_index == first_index:
+                file, self._spare = self._spare, None
+                # Add it first, so that it is closed with the others if anything fails.
+                self._files.append(file)
+                self._directory.place_spare(file)
+            else:
+                capacity = capacity_at(first_index, self._limits.capacity)
+                self._files.append(self._directory.create_file(first_index, capacity))
+        self._check_in_place()
+
+    @contextlib.contextmanager
+    def _locked_files(self) -> Iterator[None]:
+        """Hold `_files_lock`, without waiting until `prepare` has filled a whole file with zeros."""
+        self._awaits_files = True
+        with self._files_lock:
+            self._awaits_files = False
+            yield
+
+    @property
+    def wants_preparation(self) -> bool:
+        return (self._wants_room or self._wants_spare) and self.failure is None
+
+    @property
+    def _wants_spare(self) -> bool:
+        newest, spare = self._files[-1], self._spare
+        return 2 * newest.count > newest.capacity and (spare is None or spare.first_index != newest.next_file_index)
+
+    @property
+    def _wants_room(self) -> bool:
+        """Whether little of the allocated room is left, and less than the rest of the file will probably need."""
+        newest = self._files[-1]
+        allocated, count = newest.allocated, newest.count
+        room = allocated - newest.data_size
+        if 4 * room >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
+            return False
+        return room * count < (newest.capacity - count) * newest.data_size
+
+    def prepare(self) -> None:
+        with self._files_lock:
+            newest, limits = self._files[-1], self._limits
+            if self.failure is None and self._wants_room:
+                with self.writing(f"allocate {newest.path}"):
+                    newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
+            if self.failure is None and self._wants_spare:
+                first_index = newest.next_file_index
+                with self.writing(f"make the file for entry {first_index} ahead"):
+                    self._close_spare()
+                    self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
+                    # The next file will probably have about as much data as this one.
+                    size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
+                    size = min(size, 4 * limits.allocation_size, limits.data_size_max)
+                    is_filled = newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count
+                    if is_filled:
+                        self._spare.fill(size, lambda: self._awaits_files)
+                    else:
+                        self._spare.allocate(size)
+
+    def _close_spare(self) -> None:
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            spare.close()
+
+    def truncate_after(self, index: int) -> None:
+        if not self._is_truncation(index):
+            return
+        self._wait_for_sync()
+        with self.writing(f"truncate after entry {index}"):
+            with self._locked_files():
+                self._cut_files(index)
+            self._indexes.truncate_after(index)
+            self._tail.truncate_after(index)
+        self._last_index = index
+
+    def _cut_files(self, index: int) -> None:
+        files = self._files
+        # The file with the new last entry. If no entry is left, the first file, which is then empty.
+        newest = max(self._position_of(index), 0)
+        for file in reversed(files[newest:]):
+            file.truncate(max(index + 1 - file.first_index, 0))
+        self._dirty = False
+        emptied = files[newest + 1 :]
+        del files[newest + 1 :]
+        for file in emptied:
+            self._recent.pop(file.first_index, None)
+            file.close()
+        self._directory.remove_files([file.path for file in reversed(emptied)])
+        self._recent.pop(files[-1].first_index, None)
+
+    def begin_sync(self) -> Callable[[], None] | None:
+        self.check_writable()
+        if not self._dirty:
+            return None
+        if not self._syncing.acquire(blocking=False):
+            raise RuntimeError("the previous background sync is still running")
+        # Entries that are appended from here on belong to the next sync.
+        self._dirty = False
+        file = self._files[-1]
+
+        def sync() -> None:
+            try:
+                with self.writing("sync"):
+                    file.sync()
+            finally:
+                self._syncing.release()
+
+        return sync
+
+    def _wait_for_sync(self) -> None:
+        """Wait for the sync from `begin_sync`, if one is running. Raises StorageFailedError if it failed."""
+        with self._syncing:
+            self.check_writable()
+
+    def sync(self) -> None:
+        self._wait_for_sync()
+        try:
+            self._sync_newest()
+        except BaseException as error:
+            self.write_failed("sync", error)
+            raise
+
+    def _sync_newest(self) -> None:
+        if self._dirty:
+            self._files[-1].sync()
+            self._dirty = False
+
+    def shortage(self) -> str | None:
+        with self.writing("look at the disk"):
+            # Checked here, too, so that a peer notices it even if it has nothing to write.
+            self._check_in_place()
+            return self._space.shortage()
+
+    def _check_in_place(self) -> None:
+        """Raise FileNotFoundError if the log was deleted or replaced. One file is not enough: the newest one may have
+        been made after the deletion, in new directories."""
+        for file in self._files[-2:]:
+            self._use(file)
+            file.check_in_place()
+
+    # --- compaction -----------------------------------------------------------------------------------------------
+
+    def size_between(self, first: int, last: int) -> int:
+        if first > last:
+            return 0
+        self._check_range(first, last)
+        size = 0
+        for file in self._files[self._position_of(first) : self._position_of(last) + 1]:
+            if first <= file.first_index and file.last_index <= last:
+                size += file.data_size
+            else:
+                with explained(f"read {file.path}"):
+                    self._use(file)
+                    after = file.file_offset(min(last, file.last_index) + 1)
+                    size += after - file.file_offset(max(first, file.first_index))
+        return size
+
+    def begin_snapshot(self, index: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
+        return self._snapshots.begin(index, self._term_of_snapshot(index), context)
+
+    def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
+        self._check_compaction(snapshot)
+        own_file(snapshot)
+        return lambda: self._place(snapshot)
+
+    def _place(self, snapshot: SnapshotBase) -> None:
+        with self.writing(f"install the snapshot of entry {snapshot.index}"):
+            self._snapshots.place(snapshot)
+
+    def compact(self, snapshot: SnapshotBase) -> None:
+        self._check_compaction(snapshot)
+        # The one before is not closed, since it may still be read. Its file is closed when the last reference to the
+        # object is gone.
+        self._snapshot = snapshot
+
+    def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
+        self.check_writable()
+        fs = self._directory.fs
+        old_logs = [] if self._keeps_old_logs else old_names(fs, self.path, self._snapshots.kept_max)
+        paths = [] if keep_files is None else self.removable_files()
+        paths = paths[: max(len(paths) - (keep_files or 0), 0)]
+        if not paths and not old_logs:
+            return None
+        files = self._files
+        with self._locked_files():
+            removed = files[: len(paths)]
+            del files[: len(paths)]
+        for file in removed:
+            self._recent.pop(file.first_index, None)
+            file.close()
+
+        def remove() -> None:
+            self._keeps_old_logs = self._keeps_old_logs or not remove_old(fs, old_logs)
+            with self._removing:
+                # Otherwise a snapshot has replaced the log, and its directory has another name.
+                if self._files is files:
+                    with self.writing("remove files that are no longer needed"):
+                        self._directory.remove_files(paths)
+
+        return remove
+
+    def removable_files(self) -> list[str]:
+        """Return the paths of the files that nobody needs, oldest first.
+
+        The snapshot has replaced all their entries. Their request ids are in the snapshot, too, or they are forgotten.
+        """
+        last = self._snapshot.index
+        if self.lacks_requests:
+            last = min(last, self.prune_index)
+        return [file.path for file in self._files[:-1] if file.last_index <= last]
+
+    def find_snapshot(self) -> SnapshotBase | None:
+        return self._snapshots.find_waiting()
+
+    # --- a leader's snapshot --------------------------------------------------------------------------------------
+
+    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
+        self._check_open()
+        return self._snapshots.receive(index, term, size, context)
+
+    def install(self, snapshot: SnapshotBase) -> None:
+        self._check_received(snapshot)
+        # If a crash follows, opening the log compares the snapshot with it. So nothing of the log may be missing then.
+        self.sync()
+        self._place(snapshot)
+        if self.term_at(snapshot.index) != snapshot.term:
+            with (
+                self.writing(f"start a new log after the snapshot of entry {snapshot.index}"),
+                self._removing,
+                self._locked_files(),
+            ):
+                self._give_way(snapshot)
+        self._snapshot = snapshot
+
+    def _give_way(self, snapshot: SnapshotBase) -> None:
+        """Replace this log by an empty one. After a crash in between, `open_log` does the same."""
+        self._close_spare()
+        self._directory.remove_spare()
+        self._recent.clear()
+        self._tail.truncate_after(-1)
+        self._dirty = False
+        self._batch_count = 0
+        contents = give_way(self._directory, self._indexes, snapshot, Findings())
+        first_index = snapshot.index + 1
+        contents.files.append(self._directory.create_file(first_index, capacity_at(first_index, self._limits.capacity)))
+        self._directory.end_replacing()
+        self._indexes, self._files = contents, contents.files
+        self._last_index = snapshot.index
+
+    def close(self) -> None:
+        """Release the files, without a sync. Whatever was not synced is left as a crash would leave it."""
+        if self._closed:
+            return
+        self._closed = True
+        with self._syncing, self._locked_files():
+            if self.failure is None and not self._dirty:
+                # If this fails, the file is left as after a crash.
+                with contextlib.suppress(OSError):
+                    self._files[-1].finish()
+            if self._spare is not None:
+                self._close_spare()
+                # If this fails, the file stays, which does no harm.
+                with contextlib.suppress(OSError):
+                    self._directory.remove_spare()
+            self.fail(StorageError("it is closed"))
+        self._tail = TailCache(0)
+        self._indexes.close()
+        if self._receiver is not None:
+            self._receiver.abort()
+        self._snapshot.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise StorageError(f"the log {self.path} is closed")
+
+    def _position_of(self, index: int) -> int:
+        """Return the position of the file for an index, or -1 if the index is before the first file."""
+        return bisect_right(self._files, index, key=_FIRST_INDEX) - 1
+
+    def _use(self, file: IndexFile) -> None:
+        """Note that a file is used. If too many are open, release the one that was not used for the longest time."""
+        if file is self._files[-1]:
+            return
+        self._recent[file.first_index] = file
+        self._recent.move_to_end(file.first_index)
+        if len(self._recent) >= self._limits.open_files_max:
+            self._recent.popitem(last=False)[1].release()
+
+    def __repr__(self) -> str:
+        return f"<FileLog {self.path} with entries {self.first_index} to {self._last_index}>"

@@ -1,0 +1,1 @@
+"""Inspection, verification and repair of data files."""

@@ -1,0 +1,231 @@
+"""Tell what a path is (a data directory, a log, or a single file), and what the headers of the files say.
+
+The content of a file decides what it is, before its name does. So a file can be inspected wherever it was copied to.
+Nothing is written, made or locked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.protocol.request_id import request_id_to_base64
+from zmqraft.storage.fs.failure import explained
+from zmqraft.storage.fs.file_system import FileSystem
+from zmqraft.storage.fs.token_file import REMEDY, read_segments
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
+from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
+from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.records import TornRecord
+
+#: The names in a data directory.
+_LOG: Final = "log"
+_SNAPSHOT: Final = "snap"
+_STATES: Final = ("raft.pers", "state.pers")
+
+#: The first and the last token of a header.
+_TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
+
+
+class Kind(Enum):
+    """What a path can be."""
+
+    DATA = "data directory"
+    LOG = "log"
+    INDEX = "index file"
+    SNAPSHOT = "snapshot"
+    STATE = "state file"
+
+
+class DataFile(NamedTuple):
+    """A file of a peer. For an index file in a log, ``first_index`` is the index in its name."""
+
+    kind: Kind
+    path: str
+    first_index: int | None = None
+
+
+class Facts(NamedTuple):
+    """What the header of a file says, with names as in JSON, and what is wrong with it, if anything is."""
+
+    values: dict[str, Any]
+    error: CorruptionError | None = None
+
+
+def kind_of(fs: FileSystem, path: str) -> Kind:
+    """Return what is at a path. Raises StorageError if it is nothing of a peer, or cannot be read."""
+    with explained(f"read {path}"):
+        kind = fs.kind(path)
+        if kind == "directory":
+            return _kind_of_directory(fs, path)
+        if kind is None:
+            raise StorageError(f"{path}: no such file or directory")
+        if kind != "file":
+            raise StorageError(f"{path}: neither a file nor a directory")
+        return _kind_of_file(fs, path)
+
+
+def _kind_of_directory(fs: FileSystem, path: str) -> Kind:
+    if any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES)):
+        return Kind.DATA
+    if fs.kind(f"{path}/{_LOG}") == "directory":
+        return Kind.DATA
+    if LogDirectory(fs, path).index_files():
+        return Kind.LOG
+    raise StorageError(
+        f"{path}: not the data directory of a peer: it has none of {', '.join((*_STATES, _SNAPSHOT))} and {_LOG}/; "
+        "give the directory of one peer (with data.appendIdToPath, its name is the id of the peer)"
+    )
+
+
+def _kind_of_file(fs: FileSystem, path: str) -> Kind:
+    handle = fs.open(path)
+    try:
+        start = fs.pread(handle, 4, 0)
+    finally:
+        fs.close(handle)
+    name = PurePath(path).name
+    if start == b"RLOG":
+        return Kind.INDEX
+    if start == b"SNAP":
+        return Kind.SNAPSHOT
+    if name.endswith(INDEX_FILE_SUFFIX):
+        return Kind.INDEX
+    if ".pers" in name:
+        return Kind.STATE
+    if name.startswith(_SNAPSHOT):
+        return Kind.SNAPSHOT
+    # A MessagePack map.
+    if start and (start[0] & 0xF0 == 0x80 or start[0] in (0xDE, 0xDF)):
+        return Kind.STATE
+    raise StorageError(f"{path}: not an index file, snapshot or state file: it begins with {start!r}")
+
+
+def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
+    """Yield the files at a path: the snapshot, then the log, then the state files. Raises CorruptionError,
+    StorageError."""
+    kind = kind_of(fs, path)
+    if kind is Kind.LOG:
+        yield from _index_files(fs, path)
+    elif kind is Kind.DATA:
+        if fs.kind(f"{path}/{_SNAPSHOT}") == "file":
+            yield DataFile(Kind.SNAPSHOT, f"{path}/{_SNAPSHOT}")
+        yield from _index_files(fs, f"{path}/{_LOG}")
+        for name in _STATES:
+            if fs.kind(f"{path}/{name}") == "file":
+                yield DataFile(Kind.STATE, f"{path}/{name}")
+    else:
+        yield DataFile(kind, path)
+
+
+def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
+    with explained(f"read the log {path}"):
+        files = LogDirectory(fs, path).index_files()
+    for first_index, file in files:
+        yield DataFile(Kind.INDEX, file, first_index)
+
+
+def problem_of(error: CorruptionError) -> str:
+    """Return what is wrong, without the path and the remedy."""
+    return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {REMEDY}")
+
+
+def facts_of(fs: FileSystem, file: DataFile) -> Facts:
+    """Return what the header of a file says, or the values in a state file. Raises StorageError if the file cannot be
+    read."""
+    with explained(f"read {file.path}"):
+        if file.kind is Kind.INDEX:
+            return _index_facts(fs, file.path)
+        if file.kind is Kind.SNAPSHOT:
+            return _snapshot_facts(fs, file.path)
+        return _state_facts(fs, file.path)
+
+
+def _index_facts(fs: FileSystem, path: str) -> Facts:
+    try:
+        file = IndexFile.open(path, fs=fs, writable=False, tolerant=True)
+    except CorruptionError as error:
+        return Facts(_size_and_segments(fs, path), error)
+    with contextlib.closing(file):
+        record = file.record
+        values = {
+            "firstIndex": file.first_index,
+            "lastIndex": file.last_index,
+            "entries": file.count,
+            "capacity": file.capacity,
+            "dataOffset": file.data_offset,
+            "dataSize": file.data_size,
+            "checksums": file.has_checksums,
+            "state": record.state.name.lower() if record is not None else None,
+            "changedByOthers": file.changed_by_others,
+            "leftovers": file.leftover_count,
+            "meta": file.meta,
+        }
+        return Facts({**values, **_size_and_segments(fs, path)}, file.table_error)
+
+
+def _snapshot_facts(fs: FileSystem, path: str) -> Facts:
+    try:
+        snapshot = SnapshotFile.open(path, fs=fs)
+    except CorruptionError as error:
+        return Facts(_size_and_segments(fs, path), error)
+    except FileNotFoundError:
+        raise StorageError(f"{path}: no such file or directory") from None
+    with contextlib.closing(snapshot):
+        values = {
+            "index": snapshot.index,
+            "term": snapshot.term,
+            "dataOffset": snapshot.data_offset,
+            "dataSize": snapshot.size,
+            "checksums": snapshot.has_checksum,
+            "meta": snapshot.meta,
+        }
+        return Facts({**values, **_size_and_segments(fs, path)})
+
+
+def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
+    """Return the size of a file and the places of its header's segments, as far as they can be read."""
+    handle = fs.open(path)
+    try:
+        values: dict[str, Any] = {"fileSize": fs.size(handle)}
+        first = fs.pread(handle, 4, 0)
+        if first in _TOKENS:
+            segments = read_segments(fs, handle, path, first, _TOKENS[first])
+            values["segments"] = [
+                {"token": token.decode("latin-1"), "offset": segment.offset, "size": segment.length}
+                for token, segment in segments.items()
+            ]
+    except CorruptionError:
+        pass
+    finally:
+        fs.close(handle)
+    return values
+
+
+def _state_facts(fs: FileSystem, path: str) -> Facts:
+    values: dict[str, Any] = {}
+    records = unproved = 0
+    torn_at: int | None = None
+    error: CorruptionError | None = None
+    size, content = read_state_file(fs, path)
+    for found in content:
+        if isinstance(found, CorruptionError):
+            error = error or found
+        elif isinstance(found, TornRecord):
+            torn_at = found.offset
+        else:
+            records += 1
+            unproved += not found.has_checksum
+            # Texts under other keys say whose file it is. `crc32c` is a number, and of no interest here.
+            texts = {key: value for key, value in found.content.items() if isinstance(value, str)}
+            values.update({**texts, **found.values})
+    request_id = values.get("peersUpdateRequest")
+    if isinstance(request_id, bytes):
+        values["peersUpdateRequest"] = request_id_to_base64(request_id)
+    counts = {"records": records, "checksums": not unproved, "tornAt": torn_at, "fileSize": size}
+    return Facts({**values, **counts}, error)

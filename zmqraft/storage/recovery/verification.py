@@ -1,0 +1,262 @@
+"""Check all files of a peer, and find out what its next start would do about them. Nothing is changed.
+
+A log is opened on a `ShadowFileSystem`, by the code that a peer uses, but this does not stop at the first error. So a
+peer starts with whatever is called good here.
+
+Each finding is one of these:
+
+- BAD: damage. A peer does not start with it, or stops when it reads it. But it fetches damaged entries that have a
+  checksum from the other peers (`zmqraft.server.runtime.repair`), and skips those below its snapshot.
+- TORN: left by a crash or a kill and never acknowledged, or harmless for another reason. The next start removes or
+  repairs it.
+- UNKNOWN: there is no checksum, because zmq-raft or an early version of ours wrote it. Its structure is right.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import PurePath
+from typing import Any, Final
+
+from zmqraft.api.snapshot import SnapshotBase
+from zmqraft.constants import INDEX_FILE_CAPACITY
+from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
+from zmqraft.storage.fs.overlay import ShadowFileSystem
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.index_file import IndexFile
+from zmqraft.storage.log.opening import open_log
+from zmqraft.storage.log.torn_tail import Findings
+from zmqraft.storage.memory import MemorySnapshot
+from zmqraft.storage.recovery.data_files import Kind, data_files, kind_of, problem_of
+from zmqraft.storage.request_index import RequestIndex
+from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
+from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.records import StateRecord, TornRecord
+
+#: How often the files are checked before a finding counts, since a running peer may be writing to them.
+_ATTEMPTS: Final = 3
+
+
+class Severity(Enum):
+    """How bad a finding is; see the module docstring."""
+
+    UNKNOWN = "unknown"
+    TORN = "torn"
+    BAD = "bad"
+
+
+@dataclass(frozen=True)
+class Finding:
+    """Something wrong in a file: what, the offset in bytes, and the index of the first entry that it is about."""
+
+    severity: Severity
+    text: str
+    offset: int | None = None
+    index: int | None = None
+
+
+@dataclass
+class FileReport:
+    """All findings about a file, and its values, with names as in JSON."""
+
+    kind: Kind
+    path: str
+    values: dict[str, Any] = field(default_factory=dict)
+    findings: list[Finding] = field(default_factory=list)
+
+    @property
+    def severity(self) -> Severity | None:
+        """The severity of the worst finding, or None if there is none."""
+        ranks = list(Severity)
+        return max((finding.severity for finding in self.findings), key=ranks.index, default=None)
+
+    def add(self, finding: Finding) -> None:
+        """Add a finding, unless there is one with this severity at the same place."""
+        known = {(other.severity, other.offset, other.index) for other in self.findings}
+        if (finding.severity, finding.offset, finding.index) not in known:
+            self.findings.append(finding)
+
+    def add_error(self, error: CorruptionError) -> None:
+        """Add an error as damage."""
+        self.add(Finding(Severity.BAD, problem_of(error), error.offset, error.index))
+
+    @contextlib.contextmanager
+    def noting(self) -> Iterator[None]:
+        """Add any error in this context."""
+        try:
+            yield
+        except CorruptionError as error:
+            self.add_error(error)
+        except (OSError, StorageError) as error:
+            self.add(Finding(Severity.BAD, f"cannot be read: {describe(error)}"))
+
+
+def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[FileReport]:
+    """Check a data directory, a log, an index file, a snapshot or a state file. Return a report for each file.
+
+    A peer may be running on it, so a finding counts only if it is found again. Raises StorageError if the path has
+    nothing of a peer, or cannot be listed.
+    """
+    path = str(PurePath(path))
+    reports = _verify_once(fs, path)
+    for _ in range(_ATTEMPTS - 1):
+        if not any(report.severity in (Severity.BAD, Severity.TORN) for report in reports):
+            break
+        before = _findings(reports)
+        reports = _verify_once(fs, path)
+        if _findings(reports) == before:
+            break
+        for report in reports:
+            report.findings = [
+                finding
+                for finding in report.findings
+                if finding.severity is Severity.UNKNOWN or (report.path, finding) in before
+            ]
+    return reports
+
+
+def _findings(reports: list[FileReport]) -> set[tuple[str, Finding]]:
+    return {(report.path, finding) for report in reports for finding in report.findings}
+
+
+def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
+    kind = kind_of(fs, path)
+    if kind is Kind.INDEX:
+        return [_verify_index_file(fs, path)]
+    reports = []
+    try:
+        files = list(data_files(fs, path))
+    except CorruptionError as error:
+        report = FileReport(kind, str(error.path))
+        report.add_error(error)
+        return [report]
+    snapshot: SnapshotBase | None = None
+    for file in files:
+        if file.kind is Kind.SNAPSHOT:
+            report, snapshot = _verify_snapshot(fs, file.path)
+            reports.append(report)
+    index_files = [(file.first_index, file.path) for file in files if file.first_index is not None]
+    if index_files:
+        if snapshot is None and kind is Kind.DATA and not reports:
+            snapshot = MemorySnapshot()
+        reports += _verify_log(fs, path if kind is Kind.LOG else f"{path}/log", index_files, snapshot).values()
+    if snapshot is not None:
+        snapshot.close()
+    return reports + [_verify_state(fs, file.path) for file in files if file.kind is Kind.STATE]
+
+
+# --- the small files ------------------------------------------------------------------------------------------------
+
+
+def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFile | None]:
+    report = FileReport(Kind.SNAPSHOT, path)
+    snapshot: SnapshotFile | None = None
+    with report.noting():
+        snapshot = SnapshotFile.open(path, fs=fs)
+        report.values = {"index": snapshot.index, "term": snapshot.term, "dataSize": snapshot.size}
+        if not snapshot.has_checksum:
+            text = f"no checksum for its {snapshot.size} bytes of data"
+            report.add(Finding(Severity.UNKNOWN, text, snapshot.data_offset))
+    return report, snapshot
+
+
+def _verify_state(fs: FileSystem, path: str) -> FileReport:
+    report = FileReport(Kind.STATE, path)
+    with report.noting():
+        size, content = read_state_file(fs, path)
+        for found in content:
+            if isinstance(found, CorruptionError):
+                report.add_error(found)
+            elif isinstance(found, TornRecord):
+                text = f"{size - found.offset} bytes at the end are a record that was not written completely"
+                text += f" ({found.reason}); the next start ignores them"
+                report.add(Finding(Severity.TORN, text, found.offset))
+        records = [found for found in content if isinstance(found, StateRecord)]
+        unproved = [record.offset for record in records if not record.has_checksum]
+        report.values = {"records": len(records), "fileSize": size}
+        if unproved:
+            text = f"no checksum for {len(unproved)} of {len(records)} records"
+            report.add(Finding(Severity.UNKNOWN, text, unproved[0]))
+    return report
+
+
+# --- the log --------------------------------------------------------------------------------------------------------
+
+
+class _Collected(Findings):
+    """Adds everything that is found while a log is opened to the reports of its files."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.reports = {path: FileReport(Kind.INDEX, path) for path in paths}
+
+    def repaired(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
+        # Some repairs are about the log as a whole.
+        report = self.reports.setdefault(path, FileReport(Kind.LOG, path))
+        report.add(Finding(Severity.TORN, f"the next start repairs this by {repair}", offset, index))
+
+    def damaged(self, error: CorruptionError) -> None:
+        self.is_damaged = True
+        self.passed_over(error)
+
+    def passed_over(self, error: CorruptionError) -> None:
+        # An error about the snapshot names no index file.
+        path = error.path if error.path in self.reports else list(self.reports)[-1]
+        self.reports[path].add_error(error)
+
+    @contextlib.contextmanager
+    def checking(self, path: str) -> Iterator[None]:
+        with self.reports[path].noting():
+            try:
+                yield
+            except (CorruptionError, OSError):
+                self.is_damaged = True
+                raise
+
+    def checked(self, file: IndexFile, unproved: list[range]) -> None:
+        report = self.reports[file.path]
+        report.values = {"firstIndex": file.first_index, "lastIndex": file.last_index, "dataSize": file.data_size}
+        if unproved:
+            first, count = unproved[0].start, sum(map(len, unproved))
+            text = f"no checksum for {count} of {file.count} entries, the first of them {first}"
+            report.add(Finding(Severity.UNKNOWN, text, file.file_offset(first), first))
+
+
+def _verify_log(
+    fs: FileSystem, path: str, files: list[tuple[int, str]], snapshot: SnapshotBase | None
+) -> dict[str, FileReport]:
+    """Check these files of a log. Without a snapshot, the log may begin anywhere."""
+    found = _Collected(file for _, file in files)
+    directory, snapshot = LogDirectory(ShadowFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
+    try:
+        open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), found).close()
+    except CorruptionError as error:
+        found.damaged(error)
+    except OSError:
+        # Setting a log aside makes a file, which a shadow refuses.
+        pass
+    return found.reports
+
+
+def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
+    """Check one file. It can only be torn if no later file in its log has entries, so the last two are opened, too."""
+    parents = PurePath(path).parents
+    files: list[tuple[int, str]] = []
+    if len(parents) >= 4:
+        with contextlib.suppress(OSError, CorruptionError):
+            files = LogDirectory(fs, str(parents[3])).index_files()
+    here = [file for file in files if file[1] == path]
+    if here:
+        here += [file for file in files[-2:] if file > here[0]]
+    else:
+        # The file was copied to another place.
+        report = FileReport(Kind.INDEX, path)
+        with report.noting(), contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as opened:
+            here = [(opened.first_index, path)]
+        if not here:
+            return report
+    return _verify_log(fs, path, here, None)[path]

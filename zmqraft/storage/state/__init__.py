@@ -1,0 +1,1 @@
+"""State files, which hold the term, the vote and the configuration."""

@@ -1,0 +1,199 @@
+"""The two state files: ``raft.pers`` with the term, vote and configuration of a peer, which it must never forget, and
+``state.pers`` with the last index that a broadcasting state machine has applied.
+
+docs/protocol.md, "State files", explains the keys. Within a term, a vote is never withdrawn or given to another
+candidate.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import Final, cast
+
+from zmqraft.api.persistence import PeersValue, PersistenceBase
+from zmqraft.errors import CorruptionError
+from zmqraft.protocol.request_id import request_id_from_text, request_id_to_base64
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
+from zmqraft.storage.state.file_persistence import STATE_FILE_SIZE_MAX, FilePersistence, decode_integer, encode_integer
+from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, StateRecord, TornRecord, read_records
+
+
+def check_vote(stored: tuple[int, str | None], current_term: int, voted_for: str | None) -> None:
+    """Raise ValueError if this term and vote must not follow the stored ones (Raft paper, section 5.2)."""
+    stored_term, stored_vote = stored
+    if current_term < stored_term:
+        raise ValueError(f"the term cannot go back from {stored_term} to {current_term}")
+    if current_term == stored_term and stored_vote is not None and voted_for != stored_vote:
+        raise ValueError(f"the vote of term {current_term} is {stored_vote!r}; it cannot become {voted_for!r}")
+
+
+def cluster_hash(secret: bytes) -> str:
+    """Return what identifies a cluster's secret in its files: the first 16 hexadecimal digits of its SHA-256."""
+    return hashlib.sha256(secret).hexdigest()[:16]
+
+
+def _text(value: object) -> str:
+    # A zero byte can only come from a torn record.
+    if not isinstance(value, str) or not value or "\0" in value:
+        raise ValueError(f"{value!r} is not an id or url")
+    return value
+
+
+def _peer_list(value: object) -> list[tuple[str, str]]:
+    if not isinstance(value, list | tuple):
+        raise ValueError(f"{value!r} is not a list of peers")
+    peers: list[tuple[str, str]] = []
+    for peer in value:
+        if not isinstance(peer, list | tuple) or len(peer) != 2:
+            raise ValueError(f"{peer!r} is not a peer, [id, url]")
+        peers.append((_text(peer[0]), _text(peer[1])))
+    return peers
+
+
+def _indexes(value: object) -> dict[str, int]:
+    if not isinstance(value, Mapping):
+        raise ValueError(f"{value!r} is not a map of consumers")
+    return {_text(name): decode_integer(index) for name, index in value.items()}
+
+
+def check_peers(value: object) -> PeersValue:
+    """Return a configuration in its canonical form. Raises ValueError if it is not one."""
+    if isinstance(value, Mapping):
+        keys, consumers = set(value) - {"consumers"}, value.get("consumers")
+        if keys not in ({"old", "new"}, {"peers"}):
+            raise ValueError(f"{value!r} is not a configuration, {{old, new}}")
+        lists = {key: _peer_list(value[key]) for key in sorted(keys, reverse=True)}
+        return lists if consumers is None else {**lists, "consumers": _indexes(consumers)}
+    return _peer_list(value)
+
+
+def _request_id(value: object) -> bytes:
+    if not isinstance(value, str):
+        raise ValueError(f"{value!r} is not the text of a request id")
+    return request_id_from_text(value)
+
+
+_RAFT_FIELDS: Final[Mapping[str, Field]] = {
+    "currentTerm": Field(0, decode_integer, encode_integer, rises=True),
+    "votedFor": Field(None, _text, _text, nullable=True),
+    "peers": Field(None, check_peers, check_peers),
+    "peersUpdateRequest": Field(None, _request_id, request_id_to_base64, nullable=True),
+    "peersIndex": Field(None, decode_integer, encode_integer, nullable=True),
+    "clusterId": Field(None, _text, _text),
+    "admission": Field(None, _text, _text),
+}
+
+_STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_integer, encode_integer)}
+
+
+def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | TornRecord | CorruptionError]]:
+    """Return the size of a state file, and everything in it, like `read_records`. Raises OSError.
+
+    The name of the file tells its kind.
+    """
+    handle = fs.open(path)
+    try:
+        size, content = fs.size(handle), fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
+    finally:
+        fs.close(handle)
+    if PurePath(path).name.startswith("state."):
+        return size, list(read_records(path, content, _STATE_FIELDS, always_durable=False))
+    return size, list(read_records(path, content, _RAFT_FIELDS, always_durable=True))
+
+
+class RaftPersistence(FilePersistence, PersistenceBase):
+    """Term, vote and configuration of a peer in a file. Use `RaftPersistence.open` to get one."""
+
+    _has_secret = False
+
+    @classmethod
+    def open(
+        cls,
+        path: str | PurePath,
+        *,
+        peer_id: str,
+        cluster: bytes,
+        size_max: int = STATE_FILE_SIZE_MAX,
+        fs: FileSystem = OS_FILE_SYSTEM,
+    ) -> RaftPersistence:
+        """Open the state of the peer ``peer_id`` in the cluster with the secret ``cluster``, or make an empty one.
+
+        Raises ConfigurationError if the file belongs to another peer or cluster, CorruptionError if it is damaged, and
+        StorageError if it cannot be opened or made. A file that only zmq-raft has written does not say whose it is, and
+        is accepted.
+        """
+        marks = {"peerId": peer_id, "clusterHash": cluster_hash(cluster)}
+        state = cls(path, _RAFT_FIELDS, marks=marks, size_max=size_max, fs=fs)
+        state._has_secret = bool(cluster)
+        return state
+
+    @property
+    def is_identified(self) -> bool:
+        return self._has_secret and self._marks_stored
+
+    @property
+    def current_term(self) -> int:
+        return cast("int", self["currentTerm"])
+
+    @property
+    def voted_for(self) -> str | None:
+        return cast("str | None", self["votedFor"])
+
+    @property
+    def peers(self) -> PeersValue | None:
+        return copy.deepcopy(cast("PeersValue | None", self["peers"]))
+
+    @property
+    def peers_update_request(self) -> bytes | None:
+        return cast("bytes | None", self["peersUpdateRequest"])
+
+    @property
+    def peers_index(self) -> int | None:
+        return cast("int | None", self["peersIndex"])
+
+    @property
+    def cluster_id(self) -> str | None:
+        return cast("str | None", self["clusterId"])
+
+    @property
+    def admission(self) -> str | None:
+        return cast("str | None", self["admission"])
+
+    def update_vote(self, current_term: int, voted_for: str | None) -> None:
+        check_vote((self.current_term, self.voted_for), current_term, voted_for)
+        self.store({"currentTerm": current_term, "votedFor": voted_for})
+
+    def update_peers(self, peers: PeersValue, request_id: bytes | None, index: int | None) -> None:
+        self.store({"peers": check_peers(peers), "peersUpdateRequest": request_id, "peersIndex": index})
+
+    def update_cluster_id(self, cluster_id: str) -> None:
+        self.store({"clusterId": cluster_id})
+
+    def update_admission(self, admission: str) -> None:
+        self.store({"admission": admission})
+
+
+class StatePersistence(FilePersistence):
+    """The index of the last entry that a state machine has applied, in a file."""
+
+    @classmethod
+    def open(
+        cls, path: str | PurePath, *, size_max: int = STATE_FILE_SIZE_MAX, fs: FileSystem = OS_FILE_SYSTEM
+    ) -> StatePersistence:
+        """Open the file, or make an empty one. Raises CorruptionError, StorageError."""
+        return cls(path, _STATE_FIELDS, size_max=size_max, always_durable=False, fs=fs)
+
+    @property
+    def last_applied(self) -> int:
+        """The index that was stored last, or 0."""
+        return cast("int", self["lastApplied"])
+
+    def update(self, last_applied: int, *, durable: bool = True) -> None:
+        """Store the index. Without ``durable``, a crash may bring back an earlier one.
+
+        Raises StorageFailedError if this or an earlier write failed.
+        """
+        self.store({"lastApplied": last_applied}, durable=durable)

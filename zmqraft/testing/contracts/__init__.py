@@ -1,0 +1,1 @@
+"""Contract tests for custom implementations of the log, snapshots and persistent state."""
