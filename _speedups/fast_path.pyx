@@ -33,7 +33,7 @@ cdef int64_t _uint(bytes frame) noexcept:
 def take_append(raft, requests, frames, EntryBatch entries, double now):
     """Handle the next entries, or a heartbeat, of the leader that a follower already follows.
 
-    Return the reply, or None if the message is anything else; then nothing has changed. ``requests`` is a PeerRequests.
+    Return the reply, or None if the message is anything else; then nothing has changed. ``requests`` is a InboundRpcs.
     Only the compiled twin takes any.
     """
     cdef tuple known

@@ -74,7 +74,7 @@ async def run_peer(kind: str, me: str, peers: dict[str, str], data: str) -> None
         if kind == "apply":
             counter = Counter()
             peer = await stack.enter_async_context(
-                zmqraft.asyncio.Peer(me, peers, counter, data=data, secret=SECRET, deadline_s=60)
+                zmqraft.asyncio.Peer(me, peers, counter, data_dir=data, secret=SECRET, timeout=60)
             )
             call = lambda: peer.apply(counter.add, 1)  # noqa: E731
         else:
@@ -87,7 +87,7 @@ async def run_peer(kind: str, me: str, peers: dict[str, str], data: str) -> None
             plain = await stack.enter_async_context(
                 zmqraft.asyncio.build_peer(settings, state_machine=lambda _: CounterMachine())
             )
-            call = lambda: plain.update(b"1", deadline_s=60)  # noqa: E731
+            call = lambda: plain.update(b"1", timeout=60)  # noqa: E731
         while line := await asyncio.to_thread(sys.stdin.readline):
             concurrent, seconds = line.split()
             print(await calls_per_s(call, int(concurrent), float(seconds)), flush=True)
@@ -116,7 +116,7 @@ class Cluster:
 
     def measure(self, concurrent: int, seconds: float) -> dict[str, float]:
         """Return the calls per second on the leader and on a follower."""
-        with ZmqRaftClient(list(self.urls.values()), secret=SECRET, deadline_s=60) as client:
+        with ZmqRaftClient(list(self.urls.values()), secret=SECRET, timeout=60) as client:
             leader = client.request_config().leader_id
         follower = next(peer_id for peer_id in self.peers if peer_id != leader)
         return {

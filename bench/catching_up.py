@@ -93,7 +93,7 @@ class Load(threading.Thread):
             while not self._stopping:
                 yield UPDATE
 
-        with ZmqRaftClient(list(URLS.values()), deadline_s=60.0) as client:
+        with ZmqRaftClient(list(URLS.values()), timeout=60.0) as client:
             for _ in client.request_updates(updates(), in_flight=64):
                 self.count += 1
 
@@ -115,7 +115,7 @@ def main() -> None:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=arguments.data) as directory:
         peers = {peer_id: Peer(peer_id, directory, arguments.mib) for peer_id in URLS}
-        with ZmqRaftClient(list(URLS.values()), deadline_s=60.0) as client:
+        with ZmqRaftClient(list(URLS.values()), timeout=60.0) as client:
             client.request_update(None, b"ready")
             leader_id = client.request_config().leader_id
             away = next(peer_id for peer_id in URLS if peer_id != leader_id)
@@ -132,7 +132,7 @@ def main() -> None:
         peers[away] = Peer(away, directory, arguments.mib)
         peers[away].ready.wait()
         count, began = load.count, time.monotonic()
-        with ZmqRaftPeerClient(URLS[away], deadline_s=60.0) as client:
+        with ZmqRaftPeerClient(URLS[away], timeout=60.0) as client:
             while client.request_log_info().first_index <= compacted:
                 time.sleep(0.01)
             snapshot_seconds = time.monotonic() - began

@@ -203,7 +203,7 @@ class ZmqRaftLog(ZmqRaftClient):
     async def client(self, server: int) -> AsyncIterator[Put]:
         from zmqraft import asyncio as zmqraft_asyncio
 
-        async with zmqraft_asyncio.ZmqRaftClient(self.urls, secret=SECRET, deadline_s=10) as client:
+        async with zmqraft_asyncio.ZmqRaftClient(self.urls, secret=SECRET, timeout=10) as client:
             yield lambda: client.request_update(None, VALUE.encode())
 
 
@@ -250,7 +250,7 @@ class ZmqRaftPeer(Embedded, ZmqRaftClient):
         from zmqraft.asyncio import Peer
 
         store = KeyValue()
-        async with Peer("2", _peers(self.ports), store, data=self.directory, secret=SECRET) as peer:
+        async with Peer("2", _peers(self.ports), store, data_dir=self.directory, secret=SECRET) as peer:
             yield lambda: peer.apply(store.put, "key", VALUE)
 
 
@@ -494,7 +494,7 @@ def run_peer(kind: str, me: int, ports: Sequence[int]) -> None:
         signal.pause()
     from zmqraft import KeyValue, Peer
 
-    with Peer(str(me), _peers(ports), KeyValue(), data=Path.cwd(), secret=SECRET):
+    with Peer(str(me), _peers(ports), KeyValue(), data_dir=Path.cwd(), secret=SECRET):
         signal.pause()
 
 

@@ -58,10 +58,10 @@ class Results:
 
 def measure_for(measure: Measure, load: Load, seconds: float) -> Measurement:
     """Measure a load for about ``seconds``. The runs that find out the number of updates also warm up the system."""
-    timeout_s = _SLOWNESS * seconds + _PATIENCE_S
+    timeout = _SLOWNESS * seconds + _PATIENCE_S
 
     def run(count: int) -> Measurement:
-        return measure(count, load.in_flight, load.size_bytes, timeout_s)
+        return measure(count, load.in_flight, load.size_bytes, timeout)
 
     guess = run(max(50, 4 * load.in_flight))
     for _ in range(_GUESSES_MAX):

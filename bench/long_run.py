@@ -58,7 +58,7 @@ async def run_peer(me: str, peers: dict[str, str], data: str, rate: float) -> No
             started = due
             await asyncio.sleep(0.01)
 
-    async with Peer(me, peers, store, data=data, secret=SECRET) as peer:
+    async with Peer(me, peers, store, data_dir=data, secret=SECRET) as peer:
         commands = asyncio.create_task(make_commands())
         while await asyncio.to_thread(sys.stdin.readline):
             print(done, failed, flush=True)

@@ -152,14 +152,14 @@ class Process:
             status = "was not started" if self._process is None else f"ended with status {self._process.returncode}"
             raise BenchError(f"{self._name} {status}{self.said()}")
 
-    def wait(self, timeout_s: float) -> int:
-        """Wait for the end of the program, and return its status. Raises BenchError after ``timeout_s`` seconds."""
+    def wait(self, timeout: float) -> int:
+        """Wait for the end of the program, and return its status. Raises BenchError after ``timeout`` seconds."""
         if self._process is None:
             raise BenchError(f"{self._name} was not started")
         try:
-            return self._process.wait(timeout_s)
+            return self._process.wait(timeout)
         except subprocess.TimeoutExpired:
-            raise BenchError(f"{self._name} did not end within {timeout_s:.0f} s{self.said()}") from None
+            raise BenchError(f"{self._name} did not end within {timeout:.0f} s{self.said()}") from None
 
     def terminate(self) -> None:
         """Send SIGTERM to the program if it is running."""
@@ -194,12 +194,12 @@ class Process:
 
 
 def run(
-    command: Sequence[str | Path], log: Path, timeout_s: float, *, environment: Mapping[str, str] | None = None
+    command: Sequence[str | Path], log: Path, timeout: float, *, environment: Mapping[str, str] | None = None
 ) -> str:
-    """Run a program and return its output. Raises BenchError if it fails or takes longer than ``timeout_s`` seconds."""
+    """Run a program and return its output. Raises BenchError if it fails or takes longer than ``timeout`` seconds."""
     log.unlink(missing_ok=True)
     with Process(command, log, environment=environment) as process:
-        if process.wait(timeout_s) != 0:
+        if process.wait(timeout) != 0:
             process.check()
     return log.read_text(errors="replace")
 

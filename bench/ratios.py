@@ -26,7 +26,7 @@ from bench.feeding import STEADY
 from bench.processes import BenchError, cpu_s, python, run
 from bench.programs import Programs
 from bench.systems import Limit, Running, ZmqRaft
-from support.builds import BUILDS, COMPILED, PURE, build_name, module_over, twin
+from support.builds import BUILDS, COMPILED, PURE, build_module, build_name, module_over
 
 __all__ = ["STORED", "fallen", "medians", "take_rounds"]
 
@@ -57,8 +57,8 @@ class Operations:
 
     def __init__(self, build: str) -> None:
         self._build = build
-        encode_entry = twin("frames", build).encode_entry
-        self._log_index = twin("log_index", build)
+        encode_entry = build_module("frames", build).encode_entry
+        self._log_index = build_module("log_index", build)
         self._frames = [encode_entry(request_id, 0, 5, DATA) for request_id in REQUEST_IDS[:ENTRY_COUNT]]
         self._batch = self._log_index.EntryBatch.from_frames(1, self._frames)
 
@@ -70,7 +70,7 @@ class Operations:
         yield from self._of_commit_loop()
 
     def _of_frames(self) -> Iterator[tuple[str, Operation]]:
-        frames = twin("frames", self._build)
+        frames = build_module("frames", self._build)
         append = module_over("zmqraft.protocol.schema", "frames", self._build).Protocols.APPEND_ENTRIES
         values = (b"+", SECRET, "01", 5, 1_000_000, 5, 999_000, self._frames)
         message = append.encode_request(*values)
@@ -102,8 +102,8 @@ class Operations:
         yield "log_index: term runs", lambda: batch.with_first_index(7).term_runs()
 
     def _of_request_index(self) -> Iterator[tuple[str, Operation]]:
-        index = twin("request_index", self._build).RequestIndex()
-        encode_entry = twin("frames", self._build).encode_entry
+        index = build_module("request_index", self._build).RequestIndex()
+        encode_entry = build_module("frames", self._build).encode_entry
         others = [encode_entry(request_id, 0, 5, b"x") for request_id in REQUEST_IDS[ENTRY_COUNT:]]
         last = len(others)
         batch = self._batch.with_first_index(last + 1)
@@ -118,7 +118,7 @@ class Operations:
         yield "request_index: find", lambda: [find(request_id) for request_id in ids]
 
     def _of_checksums(self) -> Iterator[tuple[str, Operation]]:
-        checksums, data = twin("checksums", self._build), b"".join(self._frames)
+        checksums, data = build_module("checksums", self._build), b"".join(self._frames)
         ends = array("I", accumulate(map(len, self._frames)))
         slots = array("I", checksums.checksum_bytes(self._batch, 0, 0))
         yield "checksums: checksums of a batch", lambda: checksums.checksum_bytes(self._batch, 0, 0)
@@ -128,7 +128,7 @@ class Operations:
         )
 
     def _of_commit_loop(self) -> Iterator[tuple[str, Operation]]:
-        loop = twin("commit_loop", self._build)
+        loop = build_module("commit_loop", self._build)
         answered, told = loop.WaitingUpdates(), loop.WaitingUpdates()
         take, take_to_tell = (self._taking(loop.Intake(SECRET, 1000, waiting, {}.get)) for waiting in (answered, told))
 

@@ -80,7 +80,7 @@ def main() -> None:
         begin, done = spawn.Event(), spawn.Queue()
         process = spawn.Process(target=run_peer, args=(directory, arguments.mib, begin, done), daemon=True)
         process.start()
-        with ZmqRaftClient(URL, deadline_s=60.0) as client:
+        with ZmqRaftClient(URL, timeout=60.0) as client:
             client.request_update(None, b"ready")
             print(shown("before", measure(client, time.monotonic() + arguments.seconds)))
             begin.set()

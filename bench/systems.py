@@ -88,7 +88,7 @@ class Peer:
     process: Process
 
 
-#: ``measure(count, in_flight, size_bytes, timeout_s)`` sends ``count`` updates, ``in_flight`` of them at a time.
+#: ``measure(count, in_flight, size_bytes, timeout)`` sends ``count`` updates, ``in_flight`` of them at a time.
 Measure = Callable[[int, int, int, float], Measurement]
 
 
@@ -104,18 +104,18 @@ class Running:
     def __post_init__(self) -> None:
         self.urls = [peer.url for peer in self.peers]
 
-    def leader(self, timeout_s: float = START_TIMEOUT_S) -> Peer:
+    def leader(self, timeout: float = START_TIMEOUT_S) -> Peer:
         """Return the leader. Works only with systems that speak zmq-raft's protocol."""
-        url = find_leader(self.urls, self.secret, timeout_s)
+        url = find_leader(self.urls, self.secret, timeout)
         return next(peer for peer in self.peers if peer.url == url)
 
 
-def find_leader(urls: Sequence[str], secret: str, timeout_s: float) -> str:
+def find_leader(urls: Sequence[str], secret: str, timeout: float) -> str:
     """Return the url of the leader. Raises BenchError if no peer leads within the timeout.
 
     The request is written out, because the benchmarks must not depend on the code that they measure.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout
     with zmq.Context() as context:
         while time.monotonic() < deadline:
             for url in urls:
@@ -131,7 +131,7 @@ def find_leader(urls: Sequence[str], secret: str, timeout_s: float) -> str:
                     if socket.recv_multipart()[1] not in (b"", b"\x00"):
                         return url
             time.sleep(0.05)
-    raise BenchError(f"no leader within {timeout_s:.0f} s among {', '.join(urls)}")
+    raise BenchError(f"no leader within {timeout:.0f} s among {', '.join(urls)}")
 
 
 class System(abc.ABC):
@@ -172,11 +172,11 @@ class System(abc.ABC):
         return [peer.url for peer in peers]
 
     def _load(self, urls: Sequence[str], directory: Path, peers: Sequence[Peer]) -> Measure:
-        def measure(count: int, in_flight: int, size_bytes: int, timeout_s: float) -> Measurement:
+        def measure(count: int, in_flight: int, size_bytes: int, timeout: float) -> Measurement:
             command = [self._programs.loadgen, count, in_flight, size_bytes, SECRET, ",".join(urls)]
             try:
                 environment = {**os.environ, "LOADGEN_KEYS": b"".join(KEYS).decode()}
-                text = run(list(map(str, command)), directory / "loadgen.out", timeout_s, environment=environment)
+                text = run(list(map(str, command)), directory / "loadgen.out", timeout, environment=environment)
             except BenchError:
                 for peer in peers:
                     peer.process.check()

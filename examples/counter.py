@@ -20,7 +20,7 @@ class Counter(Replicated):
 
 async def main(me: str) -> None:
     counter = Counter()
-    async with Peer(me, PEERS, counter, data="data", secret="demo") as peer:
+    async with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         while True:
             print(me, await peer.apply(counter.add))  # on a majority of disks, and applied here
             await asyncio.sleep(1)

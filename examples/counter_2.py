@@ -30,7 +30,7 @@ class Counter(Replicated):
 
 async def main(me: str) -> None:
     counter = Counter()
-    async with Peer(me, PEERS, counter, data="data", secret="demo") as peer:
+    async with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         while True:
             if counter.version >= 2:
                 print(me, await peer.apply(counter.add, peer=me), counter.by_peer)

@@ -24,7 +24,7 @@ class Votes(Replicated):
 
 
 votes = Votes()
-peer = Peer(os.environ["PEER"], PEERS, votes, data="votes", secret="votes")
+peer = Peer(os.environ["PEER"], PEERS, votes, data_dir="votes", secret="votes")
 app = FastAPI(lifespan=peer.lifespan)
 
 

@@ -14,7 +14,7 @@ from zmqraft.asyncio import Peer
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 flags = KeyValue()
-peer = Peer(os.environ["PEER"], PEERS, flags, data="flags", secret="flags")
+peer = Peer(os.environ["PEER"], PEERS, flags, data_dir="flags", secret="flags")
 app = FastAPI(lifespan=peer.lifespan)
 
 

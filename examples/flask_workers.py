@@ -35,7 +35,7 @@ class Logins(Replicated):
 
 
 logins = Logins()
-peer = Peer(os.environ["PEER"], PEERS, logins, data="logins", secret="logins", wait=False)
+peer = Peer(os.environ["PEER"], PEERS, logins, data_dir="logins", secret="logins", wait=False)
 peer.start()
 app = Flask(__name__)
 

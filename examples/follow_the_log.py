@@ -19,7 +19,7 @@ async def follow(last_index: int) -> None:
 
 
 async def main() -> None:
-    async with ZmqRaftClient(URLS, secret=SECRET, deadline_s=30) as client:
+    async with ZmqRaftClient(URLS, secret=SECRET, timeout=30) as client:
         following = asyncio.create_task(follow(await client.read_index()))
         await asyncio.gather(*(client.request_update(None, b"number %d" % number) for number in range(1000)))
         await client.request_update(None, b"end")

@@ -51,7 +51,7 @@ class Jobs(Replicated):
 
 def work(me: str) -> None:
     jobs = Jobs()
-    with Peer(me, PEERS, jobs, data="jobs", secret="jobs", deadline_s=None) as peer:
+    with Peer(me, PEERS, jobs, data_dir="jobs", secret="jobs", timeout=None) as peer:
         for _ in peer.changes(jobs):
             # Without a look at the queue, each worker would wake the others with its calls, even if there is no job.
             while jobs.waiting and (job := peer.apply(jobs.take)):
@@ -62,7 +62,7 @@ def work(me: str) -> None:
 
 
 def add_jobs() -> None:
-    with Client(PEERS, secret="jobs", deadline_s=None) as client:
+    with Client(PEERS, secret="jobs", timeout=None) as client:
         for line in sys.stdin:
             print("job", client.apply(Jobs.add, line.strip()), flush=True)
 

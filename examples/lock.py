@@ -17,8 +17,8 @@ def write_report(lease: Lease) -> None:
 
 
 with (
-    Peer("a", {"a": "127.0.0.1:8047"}, [], data="locks", secret="demo") as peer,
-    peer.lock("report", lease_s=10) as lease,  # renewed until the end of the block
+    Peer("a", {"a": "127.0.0.1:8047"}, [], data_dir="locks", secret="demo") as peer,
+    peer.lock("report", ttl=10) as lease,  # renewed until the end of the block
 ):
     write_report(lease)
     write_report(lease)

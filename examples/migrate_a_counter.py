@@ -27,7 +27,7 @@ def request_id_beside(path: Path) -> bytes:
 
 path = Path(sys.argv[1])
 counter = Counter()
-with Peer("a", {"a": "127.0.0.1:8047"}, counter, data="counter", secret="demo") as peer:
+with Peer("a", {"a": "127.0.0.1:8047"}, counter, data_dir="counter", secret="demo") as peer:
     moved = peer.options(request_id=request_id_beside(path)).apply(counter.add, int(path.read_text()))
     print(f"{path.stem} was {moved} after the move")
     print(f"and is {peer.apply(counter.add)} after one more")

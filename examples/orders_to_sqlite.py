@@ -32,14 +32,14 @@ class Orders(Replicated):
 
 def take_orders(me: str) -> None:
     # Without a deadline, an order waits until two hosts are there to store it.
-    with Peer(me, PEERS, orders, data="orders", secret="orders", deadline_s=None) as peer:
+    with Peer(me, PEERS, orders, data_dir="orders", secret="orders", timeout=None) as peer:
         for line in sys.stdin:
             print("order", peer.apply(orders.add, line.strip()), flush=True)
 
 
 def write_orders() -> None:
     with (
-        Observer(PEERS, orders, secret="orders", deadline_s=None) as observer,
+        Observer(PEERS, orders, secret="orders", timeout=None) as observer,
         contextlib.closing(sqlite3.connect("orders.db")) as database,
     ):
         database.execute("CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, text TEXT)")

@@ -44,7 +44,7 @@ async def main(me: str) -> None:
         finally:
             scheduler.shutdown()
 
-    async with Peer(me, PEERS, last_runs, data="jobs", secret="jobs") as peer:
+    async with Peer(me, PEERS, last_runs, data_dir="jobs", secret="jobs") as peer:
         await peer.run_on_one("scheduler", run_jobs)
 
 

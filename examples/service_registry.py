@@ -13,7 +13,7 @@ host, service, port = sys.argv[1:]
 address = f"{PEERS[host].partition(':')[0]}:{port}"
 services = KeyValue()
 with (
-    Peer(host, PEERS, services, data="services", secret="services") as peer,
+    Peer(host, PEERS, services, data_dir="services", secret="services") as peer,
     services.keep(peer, f"{service}/{address}", address),
 ):
     # A real service would do its work here. To find others, it would use services.items("search/").

@@ -20,7 +20,7 @@ class Visits(Replicated):
 
 me = sys.argv[1]
 visits = Visits()
-with Peer(me, PEERS, visits, data="visits", secret="visits") as peer:
+with Peer(me, PEERS, visits, data_dir="visits", secret="visits") as peer:
     while True:
         print(me, peer.apply(visits.add, "/news"), flush=True)
         time.sleep(1)

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import zmqraft
-from support.builds import BUILDS, COMPILED, PURE, build_name, module_over, twin
+from support.builds import BUILDS, COMPILED, PURE, build_module, build_name, module_over
 
 # Machines are slow and shared, so there are no deadlines. Every run has the same examples, unless
 # --hypothesis-profile=explore is given.
@@ -113,7 +113,7 @@ def build(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def frames(build: str) -> ModuleType:
-    return twin("frames", build)
+    return build_module("frames", build)
 
 
 @pytest.fixture(scope="session")
@@ -124,7 +124,7 @@ def schema(build: str) -> ModuleType:
 
 @pytest.fixture(scope="session")
 def log_index(build: str) -> ModuleType:
-    return twin("log_index", build)
+    return build_module("log_index", build)
 
 
 @pytest.fixture(scope="session")

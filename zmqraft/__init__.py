@@ -2,7 +2,7 @@
 
 Derive your class from `Replicated`, mark the methods that change it with `command`, and pass an object to a `Peer`::
 
-    with Peer(me, PEERS, counter, data="data", secret="demo") as peer:
+    with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         peer.apply(counter.add, 5)
 
 `zmqraft.asyncio` has the same classes for asyncio. The layers below are in `zmqraft.server`, `zmqraft.client`,

@@ -61,7 +61,7 @@ READ_INDEX: Final = b"zmqraft.read"
 #: Our own message, from peers that read the log like a client: asks for the request ids below the snapshot.
 SNAPSHOT_REQUESTS: Final = b"zmqraft.requests"
 #: Our own message, to peers that have answered CAPABILITIES: InstallSnapshot with the snapshot's context.
-OWN_INSTALL_SNAPSHOT: Final = b"zmqraft.snapshot"
+EXTENDED_INSTALL_SNAPSHOT: Final = b"zmqraft.snapshot"
 #: Our own message, to peers that have answered CAPABILITIES: a heartbeat while a response is overdue.
 PING: Final = b"zmqraft.ping"
 #: Our own message, to peers that have answered CAPABILITIES: a part of a large request.
@@ -130,7 +130,7 @@ MAX_LOG_ENTRY_DATA_SIZE: Final = 10 * 1024 * 1024
 #: An AppendEntries, a snapshot chunk and a reply to RequestEntries carry about this many bytes.
 PEER_MSG_DATA_SIZE: Final = 65536
 #: An AppendEntries to one of our own peers carries up to this many bytes, so that a whole batch needs one sync.
-OWN_APPEND_SIZE_MAX: Final = 4 * 1024 * 1024
+PACKED_APPEND_SIZE_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of entries in one reply to RequestEntries.
 REQUEST_ENTRIES_COUNT_MAX: Final = 4096
 

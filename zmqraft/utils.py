@@ -13,14 +13,14 @@ from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 
-__all__ = ["NO_ANSWER", "PeerAnswer", "ask_peers"]
+__all__ = ["NO_RESPONSE", "PeerResponse", "query_peers"]
 
 #: The error of a peer that has not answered in time.
-NO_ANSWER = "no answer"
+NO_RESPONSE = "no answer"
 
 
 @dataclass(frozen=True)
-class PeerAnswer:
+class PeerResponse:
     """What a peer says about itself. If it does not answer, ``error`` says why, and the rest is None."""
 
     config: ClusterInfo | None = None
@@ -39,15 +39,15 @@ class PeerAnswer:
         return None if self.status is None else self.status["clusterId"]
 
 
-def ask_peers(
+def query_peers(
     urls: Iterable[str],
     secret: bytes | str = b"",
-    timeout_s: float = 1.0,
+    timeout: float = 1.0,
     *,
     keys: str | Path | None = None,
     with_status: bool = False,
-) -> dict[str, PeerAnswer]:
-    """Return the answer of each peer, by url. All are asked at the same time, and each request has ``timeout_s``.
+) -> dict[str, PeerResponse]:
+    """Return the answer of each peer, by url. All are asked at the same time, and each request has ``timeout``.
 
     Raises ConfigurationError if a url is wrong.
     """
@@ -62,16 +62,16 @@ def ask_peers(
         clock = status["clock"]
         return status, max(clock - time.time(), 0.0) + min(clock - asked_at, 0.0)
 
-    def ask(url: str) -> PeerAnswer:
-        with ZmqRaftPeerClient(url, secret=secret, keys=keys, deadline_s=timeout_s) as peer:
+    def ask(url: str) -> PeerResponse:
+        with ZmqRaftPeerClient(url, secret=secret, keys=keys, timeout=timeout) as peer:
             try:
                 config, log = peer.request_config(), peer.request_log_info()
                 status, ahead_s = ask_status(peer) if with_status else (None, 0.0)
-                return PeerAnswer(config, log, status=status, ahead_s=ahead_s)
+                return PeerResponse(config, log, status=status, ahead_s=ahead_s)
             except RequestTimeoutError as error:
-                return PeerAnswer(error=NO_ANSWER, problem=error.problem)
+                return PeerResponse(error=NO_RESPONSE, problem=error.problem)
             except RequestError as error:
-                return PeerAnswer(error=str(error))
+                return PeerResponse(error=str(error))
 
     urls = [urls] if isinstance(urls, str) else list(urls)
     with ThreadPoolExecutor(len(urls) or 1) as executor:

@@ -69,7 +69,7 @@ jobs:
 
           with ZmqRaftClient("tcp://127.0.0.1:8047", secret="demo") as client:
               try:
-                  client.read_index(deadline_s=3)
+                  client.read_index(timeout=3)
               except RequestTimeoutError as error:
                   print("As expected:", error)
 

@@ -152,8 +152,8 @@ class Clients:
         classes: Any = (StoreClient, AsyncStoreClient) if self._is_store else (ZmqRaftClient, AsyncZmqRaftClient)
         while not self._stopping.is_set():
             settings = {} if self._is_store else {"heartbeat_ms": 1000}
-            deadline_s = client.random.uniform(0.5, 4)
-            connection = classes[self._is_async](self._urls, secret=self._secret, deadline_s=deadline_s, **settings)
+            timeout = client.random.uniform(0.5, 4)
+            connection = classes[self._is_async](self._urls, secret=self._secret, timeout=timeout, **settings)
             async with connection if self._is_async else Proxy(connection) as connection:
                 for _ in range(client.random.randint(*_OPERATIONS)):
                     await asyncio.sleep(client.random.expovariate(1 / self._pause_s))

@@ -22,7 +22,7 @@ import zmqraft
 from chaos.client import KINDS as CLIENT_KINDS
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
-from support.command import PATIENCE_S, started_program, write_config
+from support.command import WAIT_TIMEOUT_S, started_program, write_config
 from support.process_cluster import SECRET, PeerProcess
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
@@ -248,7 +248,7 @@ class Cluster:
     def status(self, peer_id: str) -> dict[str, Any] | None:
         """Return the status of a peer, or None if it does not respond."""
         try:
-            (status,) = self._client(peer_id).request(Protocols.PEER_STATUS, deadline_s=_ASK_LONG_S)
+            (status,) = self._client(peer_id).request(Protocols.PEER_STATUS, timeout=_ASK_LONG_S)
         except RequestError:
             return None
         return status if status["id"] == peer_id else None
@@ -274,16 +274,16 @@ class Cluster:
         except ChaosError as error:
             raise ChaosError(f"{error}: {pending}") from None
 
-    def log_info(self, peer_id: str, timeout_s: float = _ASK_S) -> LogInfo | None:
+    def log_info(self, peer_id: str, timeout: float = _ASK_S) -> LogInfo | None:
         """Return the log info of a peer, or None if it does not answer."""
         try:
-            return self._client(peer_id).request_log_info(deadline_s=timeout_s)
+            return self._client(peer_id).request_log_info(timeout=timeout)
         except RequestError:
             return None
 
-    def log_infos(self, peer_ids: list[str], timeout_s: float = _ASK_S) -> dict[str, LogInfo | None]:
+    def log_infos(self, peer_ids: list[str], timeout: float = _ASK_S) -> dict[str, LogInfo | None]:
         """Return the log infos of several peers, which are asked at the same time."""
-        infos = self._pool.map(self.log_info, peer_ids, [timeout_s] * len(peer_ids))
+        infos = self._pool.map(self.log_info, peer_ids, [timeout] * len(peer_ids))
         return dict(zip(peer_ids, infos, strict=True))
 
     def leader(self) -> str | None:
@@ -363,7 +363,7 @@ class Clients:
             process.send_signal(signal.SIGCONT)
             process.send_signal(signal.SIGTERM)
         for kind, process in self._processes.items():
-            _, said = process.communicate(timeout=PATIENCE_S)
+            _, said = process.communicate(timeout=WAIT_TIMEOUT_S)
             if process.returncode != 0:
                 raise ChaosError(f"client {kind!r} has ended with {process.returncode}: {said.decode()}")
 

@@ -692,7 +692,7 @@ class Faults:
             while True:
                 self._check_patience("a change of the members")
                 try:
-                    client.request_config_update(request_id, peers, deadline_s=_CHANGE_S)
+                    client.request_config_update(request_id, peers, timeout=_CHANGE_S)
                     return
                 except RequestTimeoutError:
                     continue

@@ -226,9 +226,7 @@ class Run:
         with ZmqRaftClient(self._cluster.urls, secret=SECRET) as client:
             operation = Operation("operator", new_request_id(), (), time.monotonic())
             self._own.append(operation)
-            index = client.request_update(
-                operation.request_id, b"healed", deadline_s=began + _HEAL_S - time.monotonic()
-            )
+            index = client.request_update(operation.request_id, b"healed", timeout=began + _HEAL_S - time.monotonic())
             operation.finish(time.monotonic(), index)
             self._say(f"commit {index}")
         time.sleep(_TAIL_S)

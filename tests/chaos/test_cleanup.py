@@ -10,7 +10,7 @@ import pytest
 
 from chaos.cluster import program_environment
 from chaos.run import VIOLATION, Report
-from support.command import PATIENCE_S, command_lines, started_program
+from support.command import WAIT_TIMEOUT_S, command_lines, started_program
 from support.local_cluster import wait_for
 from support.namespaces import missing_for_network
 
@@ -51,7 +51,7 @@ def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number
         wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
         assert sum("kv run" in each for each in processes_of(tmp_path)) >= 6
         process.send_signal(number)
-        process.wait(PATIENCE_S)
+        process.wait(WAIT_TIMEOUT_S)
     wait_for(lambda: not processes_of(tmp_path), "the end of all")
     if form == [] and missing_for_network() is None:
         wait_for(lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the end of the mounts")
@@ -60,6 +60,6 @@ def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number
 def test_a_run_that_is_asked_to_end_while_it_starts_a_process(tmp_path: Path) -> None:
     arguments = ["--seed", "1", "--seconds", "30", "--directory", str(tmp_path), "--proxies"]
     with started_program([sys.executable, "-c", INTERRUPTED, *arguments], environment=program_environment()) as process:
-        assert process.wait(PATIENCE_S) != 0
+        assert process.wait(WAIT_TIMEOUT_S) != 0
     wait_for(lambda: not processes_of(tmp_path), "the end of all")
     assert Report.read(tmp_path).outcome == VIOLATION

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.faults import Tracer, missing_for
-from support.command import PATIENCE_S, started_program
+from support.command import WAIT_TIMEOUT_S, started_program
 from support.local_cluster import wait_for
 
 SYNCING = """
@@ -40,7 +40,7 @@ def test_a_process_is_free_after_slow_syncs(tmp_path: Path, is_killed: bool) -> 
                 if is_killed:
                     process.kill()
             if is_killed:
-                assert process.wait(PATIENCE_S) == -signal.SIGKILL
+                assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
             else:
                 size = file.stat().st_size
                 wait_for(lambda before=size: file.stat().st_size > before + 10, "more syncs")

@@ -69,7 +69,7 @@ def test_references_in_the_source_lead_somewhere() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_files_and_names_exist(page: Path) -> None:
-    """A path such as ``server/engine/engine.py``, or a method such as ``Engine.begin_turn``."""
+    """A path such as ``server/engine/engine.py``, or a method such as ``Engine.begin_iteration``."""
     code = re.findall(r"`([^`\n]+)`", prose(page))
     for path in filter(re.compile(r"[\w./]+\.(py|pyx|pxd|md|cpp|sh)").fullmatch, code):
         assert any((directory / path).exists() for directory in SOURCES), path

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import zmqraft
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import Settings
@@ -46,7 +46,7 @@ def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[s
         [sys.executable, "-W", "error", program, *arguments],
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         cwd=directory,
         env={**os.environ, "PYTHONPATH": str(Path(zmqraft.__file__).parents[1])},
         check=False,

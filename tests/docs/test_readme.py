@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft
-from support.command import PATIENCE_S, free_ports, run_command
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 
 ROOT = Path(__file__).parents[2]
 
@@ -60,7 +60,7 @@ class Pages:
             input=input,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=WAIT_TIMEOUT_S,
             cwd=self.directory,
             env=self._environment,
             check=False,

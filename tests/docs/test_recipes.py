@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from websockets.sync.client import connect
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
 from support.programs import Programs
 from zmqraft import KeyValue, Peer
@@ -113,10 +113,10 @@ def test_feature_flags(programs: Programs) -> None:
     assert request("GET", hosts["a"], "/search") == "the old search"
     request("PUT", hosts["b"], "/flags/new-search?value=true")
     with connect(f"ws://{hosts['a']}/flags") as socket:
-        assert json.loads(socket.recv(PATIENCE_S)) == {"new-search": True}
+        assert json.loads(socket.recv(WAIT_TIMEOUT_S)) == {"new-search": True}
         assert request("GET", hosts["a"], "/search") == "the new search"
         request("PUT", hosts["b"], "/flags/new-search?value=false")
-        assert json.loads(socket.recv(PATIENCE_S)) == {"new-search": False}
+        assert json.loads(socket.recv(WAIT_TIMEOUT_S)) == {"new-search": False}
         # A browser that stays connected does not keep the server from ending.
         programs.stop("a")
 
@@ -127,7 +127,7 @@ def test_feature_flags(programs: Programs) -> None:
 def test_a_scheduler(programs: Programs) -> None:
     """One host runs the jobs. When it ends, another one takes over."""
     # A busy machine must not end the lease. A host that is stopped releases it.
-    write(programs, "scheduler.py", ('minute="*"', 'second="*"'), ("run_jobs)", "run_jobs, lease_s=600)"))
+    write(programs, "scheduler.py", ('minute="*"', 'second="*"'), ("run_jobs)", "run_jobs, ttl=600)"))
     for peer in PEERS:
         programs.start(peer, "scheduler.py", peer)
 
@@ -173,7 +173,7 @@ def test_a_job_queue(programs: Programs) -> None:
 
 
 def test_a_service_registry(programs: Programs) -> None:
-    write(programs, "service_registry.py", ("address),", "address, ttl_s=1),"))
+    write(programs, "service_registry.py", ("address),", "address, ttl=1),"))
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
     for name, port in services.items():
         service, host = name.split("-")
@@ -204,7 +204,7 @@ def test_orders_are_written_once(programs: Programs) -> None:
             return [text for (text,) in database.execute("SELECT text FROM orders ORDER BY text")]
 
     order(expected[:3])
-    assert programs.start("crashing", "orders_to_sqlite.py").wait(PATIENCE_S) == 2
+    assert programs.start("crashing", "orders_to_sqlite.py").wait(WAIT_TIMEOUT_S) == 2
     assert written()
     write(programs, "orders_to_sqlite.py")
     programs.start("consumer", "orders_to_sqlite.py")
@@ -254,7 +254,9 @@ def test_copying_from_etcd(programs: Programs) -> None:
     with contextlib.ExitStack() as stack:
         stores = [KeyValue() for _ in programs.peers]
         peers = [
-            stack.enter_context(Peer(each, programs.peers, store, data=programs.directory, secret="secret", wait=False))
+            stack.enter_context(
+                Peer(each, programs.peers, store, data_dir=programs.directory, secret="secret", wait=False)
+            )
             for each, store in zip(programs.peers, stores, strict=True)
         ]
         process = programs.start("copy", "copy_from_etcd.py")
@@ -262,7 +264,7 @@ def test_copying_from_etcd(programs: Programs) -> None:
             b'{"header":{"cluster_id":1,"member_id":1,"revision":3,"raft_term":2},"kvs":[{"key":"Y29sb3I=",'
             b'"create_revision":2,"mod_revision":2,"version":1,"value":"cmVk"},{"key":"ZW1wdHk=","create_revision":3,'
             b'"mod_revision":3,"version":1}],"count":2}',
-            PATIENCE_S,
+            WAIT_TIMEOUT_S,
         )
         assert programs.lines("copy") == ["color", "empty"]
         peers[0].refresh()

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import BUILDS, module_over, twin
+from support.builds import BUILDS, build_module, module_over
 from support.fuzzing import corpus_of, fuzz, mutated, mutated_frames
 from support.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
@@ -61,7 +61,7 @@ def test_there_are_golden_messages() -> None:
 
 @pytest.mark.parametrize("name", SCALARS)
 def test_scalars(name: str, seed: int, fuzz_seconds: float | None) -> None:
-    decoders = [getattr(twin("frames", build), name) for build in BUILDS]
+    decoders = [getattr(build_module("frames", build), name) for build in BUILDS]
 
     def draw(random: Random) -> bytes:
         return mutated(random, random.choice(FRAMES + ENTRIES), FRAMES)
@@ -103,7 +103,7 @@ def test_messages(name: str, direction: str, seed: int, fuzz_seconds: float | No
 
 
 def test_batches(seed: int, fuzz_seconds: float | None) -> None:
-    modules = [twin("log_index", build) for build in BUILDS]
+    modules = [build_module("log_index", build) for build in BUILDS]
 
     def draw(random: Random) -> list[bytes]:
         return [
@@ -157,7 +157,7 @@ def test_tables(seed: int, fuzz_seconds: float | None) -> None:
 
 
 def test_packed_request_ids(seed: int, fuzz_seconds: float | None) -> None:
-    modules = [twin("request_index", build) for build in BUILDS]
+    modules = [build_module("request_index", build) for build in BUILDS]
     records = [bytes([number]) * 12 + number.to_bytes(8, "little") for number in range(1, 6)]
 
     def draw(random: Random) -> bytes:

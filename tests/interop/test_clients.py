@@ -38,7 +38,7 @@ class Served:
             with NodeClient(self.modules, [url], secret=self.cluster.secret, kind="subscriber") as client:
                 yield client
         else:
-            with ZmqRaftPeerClient(url, secret=self.cluster.secret, deadline_s=60) as peer_client:
+            with ZmqRaftPeerClient(url, secret=self.cluster.secret, timeout=60) as peer_client:
                 yield peer_client
 
 

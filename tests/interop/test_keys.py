@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
@@ -30,7 +30,7 @@ def test_programs_with_keys_beside_zmq_raft(modules: Path, tmp_path: Path) -> No
             path.write_text(json.dumps(settings))
         cluster.start(*cluster.places)
         urls = [(peer["id"], peer["url"]) for peer in peers]
-        with ZmqRaftClient(urls, secret=cluster.secret, keys=keys / "writer", deadline_s=PATIENCE_S) as client:
+        with ZmqRaftClient(urls, secret=cluster.secret, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as client:
             for kind in (PYTHON, NODE, PYTHON):
                 cluster.make_lead(cluster.of_kind(kind))
                 cluster.wait_applied(client.request_update(None, b"data"))

@@ -38,7 +38,7 @@ class Subscriber:
         if isinstance(self._inner, NodeSubscriber):
             self._inner.write(request_id, data)
         else:
-            self._inner.request_update(request_id, data, deadline_s=60)
+            self._inner.request_update(request_id, data, timeout=60)
 
 
 @contextlib.contextmanager

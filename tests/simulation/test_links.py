@@ -31,7 +31,7 @@ class Cluster(SimulatedCluster):
         super().__init__(size, seed, machine=Blob)
         self.network.delay_min, self.network.delay_max = round_trip / 2, round_trip / 2 * 1.05
         self.size = 1
-        self.client = SimulatedClient(self, "c", Random(seed), timeout_s=1.0, command=lambda _: b"x" * self.size)
+        self.client = SimulatedClient(self, "c", Random(seed), timeout=1.0, command=lambda _: b"x" * self.size)
         self.client.stop()
         self.start()
         self.write()

@@ -83,7 +83,7 @@ def test_a_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
     assert len(first.splitlines()) == 12
     assert len({line.split()[1] for line in first.splitlines()}) == 12
     assert hashes(12, tmp_path, *options, PYTHONHASHSEED="2") == first
-    assert hashes(12, tmp_path, *options, "--full-turns") == first
+    assert hashes(12, tmp_path, *options, "--no-fast-path") == first
     if COMPILED in BUILDS:
         assert hashes(12, tmp_path, *options, ZMQRAFT_NO_EXTENSIONS="1", ZMQRAFT_REQUIRE_EXTENSIONS="0") == first
 
@@ -301,7 +301,7 @@ def test_a_peer_opens_what_a_crash_of_zmq_raft_has_left(caplog: pytest.LogCaptur
     cluster = SimulatedCluster(1, index_file_capacity=4)
     peer = cluster.peers["1"]
     faults = Faults(cluster, [Fault("foreign crash", 0.5 * number, 0.1, 0.0, number) for number in range(1, 20)])
-    client = SimulatedClient(cluster, "c", Random(1), timeout_s=0.1)
+    client = SimulatedClient(cluster, "c", Random(1), timeout=0.1)
     cluster.start()
     cluster.run(10.0)
     assert faults.delivered["foreign crash"] == 19
@@ -326,10 +326,10 @@ def test_an_update_is_answered_where_it_was_asked_for_last() -> None:
     routes.applied(peer, [request_id])
     routes.replied(peer, b"first", request_id, done)
     with pytest.raises(Violation, match="route"):
-        routes.turned(peer)
+        routes.iteration_finished(peer)
     routes.applied(peer, [request_id])
     routes.replied(peer, b"last", request_id, done)
-    routes.turned(peer)
+    routes.iteration_finished(peer)
 
 
 def test_a_snapshot_of_two_pieces_is_noticed() -> None:

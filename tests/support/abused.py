@@ -68,7 +68,7 @@ async def main(me: str) -> None:
     duties._TIME_PATIENCE = 60.0  # type: ignore[misc]
     signal.signal(signal.SIGUSR1, block)
     abused = Abused()
-    async with Peer(me, PEERS, abused, data="data", secret="demo") as peer:
+    async with Peer(me, PEERS, abused, data_dir="data", secret="demo") as peer:
         while True:
             try:
                 async for _ in peer.changes(abused):

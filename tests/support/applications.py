@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.namespaces import PORT, NamespaceNetwork
 from support.programs import Programs
 from zmqraft.cli.keys import create_key
@@ -36,9 +36,9 @@ else:
     peer = Peer(node, peers, kv, wait=False, **options) if node in peers else Observer(peers, kv, wait=False, **options)
     peer.start()
 
-def put(key, value, timeout_s):
+def put(key, value, timeout):
     try:
-        return peer.options(deadline_s=timeout_s).apply(KeyValue.put if node == "client" else kv.put, key, value)
+        return peer.options(timeout=timeout).apply(KeyValue.put if node == "client" else kv.put, key, value)
     except RequestTimeoutError:
         return None
 
@@ -94,7 +94,7 @@ class Applications(Programs):
         assert process.poll() is None, f"{node} has exited"
         process.stdin.write(f"{start}{expression}\n".encode())
         process.stdin.flush()
-        deadline = time.monotonic() + 2 * PATIENCE_S
+        deadline = time.monotonic() + 2 * WAIT_TIMEOUT_S
         while process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.02)
             for line in self.lines(node):
@@ -102,17 +102,17 @@ class Applications(Programs):
                     return json.loads(line.removeprefix(start).removesuffix(" end"))
         raise AssertionError(f"{node} did not evaluate {expression}: {self.lines(node)[-1:]}")
 
-    def wait(self, nodes: Iterable[str], expression: str, timeout_s: float = PATIENCE_S) -> None:
+    def wait(self, nodes: Iterable[str], expression: str, timeout: float = WAIT_TIMEOUT_S) -> None:
         """Wait until an expression is true on each of some nodes."""
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout
         for node in nodes:
             while not self.evaluate(node, expression):
-                assert time.monotonic() < deadline, f"still false on {node} after {timeout_s:g} s: {expression}"
+                assert time.monotonic() < deadline, f"still false on {node} after {timeout:g} s: {expression}"
                 time.sleep(0.05)
 
-    def put(self, node: str, key: str, value: object = 1, timeout_s: float = PATIENCE_S) -> int | None:
+    def put(self, node: str, key: str, value: object = 1, timeout: float = WAIT_TIMEOUT_S) -> int | None:
         """Write through a node. Return the log index, or None after a timeout."""
-        return self.evaluate(node, f"put({key!r}, {value!r}, {timeout_s})")
+        return self.evaluate(node, f"put({key!r}, {value!r}, {timeout})")
 
     def settle(self) -> list[str]:
         """Check that every running node can write, or receives the writes. Return the running peers, leader first."""

@@ -20,7 +20,7 @@ import zmq
 
 import zmqraft.asyncio
 import zmqraft.client
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 
 #: Methods that return a stream, or another client, at once.
 _STREAMS = {"options", "request_entries", "request_updates"}
@@ -105,7 +105,7 @@ async def _without_leaked_tasks(scenario: Coroutine[Any, Any, None]) -> None:
     loop.set_exception_handler(lambda _, context: errors.append(context))
     # Each waiting call of a blocking client needs a thread.
     loop.set_default_executor(ThreadPoolExecutor(32))
-    await asyncio.wait_for(scenario, 1.5 * PATIENCE_S)
+    await asyncio.wait_for(scenario, 1.5 * WAIT_TIMEOUT_S)
     gc.collect()
     # This may have found asynchronous generators, which close in tasks of their own.
     for _ in range(3):
@@ -123,7 +123,7 @@ def no_leaks(count_descriptors: bool = True) -> Any:
     before = _descriptors()
     yield
     gc.collect()
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     # ZeroMQ closes its sockets in the background.
     while (count_descriptors and _descriptors() > before) or _client_threads():
         assert time.monotonic() < deadline, (before, _descriptors(), _client_threads())

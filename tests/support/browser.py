@@ -16,7 +16,7 @@ from typing import Any
 
 from websockets.sync.client import ClientConnection, connect
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 
 __all__ = ["CHROMIUM", "Page", "open_page"]
@@ -46,7 +46,7 @@ class Page:
         """Call a method of the protocol, and return its result."""
         number = next(self._numbers)
         self._connection.send(json.dumps({"id": number, "method": method, "params": parameters}))
-        while (message := json.loads(self._connection.recv(PATIENCE_S))).get("id") != number:
+        while (message := json.loads(self._connection.recv(WAIT_TIMEOUT_S))).get("id") != number:
             pass
         result: dict[str, Any] = message["result"]
         return result
@@ -89,12 +89,12 @@ def open_page(url: str, directory: Path) -> Iterator[Page]:
             pages: list[dict[str, str]] = []
 
             def has_page() -> bool:
-                with urllib.request.urlopen(f"http://127.0.0.1:{port}/json", timeout=PATIENCE_S) as response:
+                with urllib.request.urlopen(f"http://127.0.0.1:{port}/json", timeout=WAIT_TIMEOUT_S) as response:
                     pages[:] = [page for page in json.load(response) if page["type"] == "page"]
                 return bool(pages)
 
             wait_for(has_page, "the page")
-            with connect(pages[0]["webSocketDebuggerUrl"], max_size=None, open_timeout=PATIENCE_S) as connection:
+            with connect(pages[0]["webSocketDebuggerUrl"], max_size=None, open_timeout=WAIT_TIMEOUT_S) as connection:
                 yield Page(connection)
         finally:
             process.kill()

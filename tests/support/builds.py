@@ -46,7 +46,7 @@ def build_name() -> str:
 
 def _is_stale() -> bool:
     """Return whether a source in the checkout is newer than its compiled module."""
-    compiled = [Path(str(twin(name, COMPILED).__file__)) for name in _TWINS]
+    compiled = [Path(str(build_module(name, COMPILED).__file__)) for name in _TWINS]
     sources = [path.with_name(f"{path.name.partition('.')[0]}.pyx") for path in compiled]
     return any(
         source.exists() and source.stat().st_mtime > path.stat().st_mtime
@@ -54,8 +54,8 @@ def _is_stale() -> bool:
     )
 
 
-def twin(name: str, build: str) -> ModuleType:
-    """Import the twin of a module: ``twin("frames", PURE)``."""
+def build_module(name: str, build: str) -> ModuleType:
+    """Import the twin of a module: ``build_module("frames", PURE)``."""
     _, pure, compiled = _TWINS[name]
     return importlib.import_module(compiled if build == COMPILED else pure)
 
@@ -74,7 +74,7 @@ def module_over(module_name: str, names: str | tuple[str, ...], build: str) -> M
     with ExitStack() as patches:
         for name in (names,) if isinstance(names, str) else names:
             dispatcher = importlib.import_module(_TWINS[name][0])
-            chosen = twin(name, build)
+            chosen = build_module(name, build)
             replaced = {public: getattr(chosen, public) for public in dispatcher.__all__}
             patches.enter_context(patch.multiple(dispatcher, **replaced))
         spec.loader.exec_module(module)

@@ -23,7 +23,7 @@ import zmqraft
 from zmqraft.cli import main
 
 #: More than any command takes, even on a slow machine.
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 #: Below the ports of ``zmqraft demo``, and those that systems choose for connections: from 32768 on (Linux), or 49152.
 _PORT_MIN, _PORT_STOP = 10_000, 28_000
 _PORTS = SystemRandom()
@@ -194,5 +194,5 @@ def running_peer(
 def stop(process: subprocess.Popen[bytes], number: signal.Signals) -> tuple[int, bytes]:
     """Send a signal, and return the exit status and the rest of standard error."""
     process.send_signal(number)
-    _, stderr = process.communicate(timeout=PATIENCE_S)
+    _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     return process.returncode, stderr

@@ -21,7 +21,7 @@ __all__ = [
     "install_scenario",
     "mending_scenario",
     "open_log",
-    "open_mended",
+    "open_repaired",
     "open_state",
     "snapshot_data",
 ]
@@ -151,7 +151,7 @@ def finish_scenario() -> Scenario:
 # --- damaged entries that are put back --------------------------------------------------------------------------------
 
 
-def open_mended(
+def open_repaired(
     fs: FileSystem, entries: list[LogEntry], capacity: int, runs: list[tuple[int, int]] | None = None
 ) -> FileLog:
     """Open a log as a peer does that can fetch these entries from others. ``runs`` gets the ranges that it fetched."""
@@ -188,10 +188,10 @@ def mending_scenario(*, closed: bool) -> Scenario:
         file.close()
 
     def run(fs: FileSystem, told: ToldOfLog) -> None:
-        open_mended(fs, told.durable, 64).close()
+        open_repaired(fs, told.durable, 64).close()
 
     def check(disk: SimulatedDisk, told: ToldOfLog) -> None:
-        log = open_mended(disk, told.durable, 64)
+        log = open_repaired(disk, told.durable, 64)
         assert read_all(log, 100_000) == told.durable
         log.close()
 

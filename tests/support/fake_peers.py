@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import zmq
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from zmqraft.constants import REQUEST_ENTRIES_PIPELINES
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.protocol.frames import decode_uint
@@ -38,7 +38,7 @@ class FakePeers:
         #: Whether the leader publishes committed entries.
         self.publishes = True
         #: Whether the peers take many updates in one message, as ours do and those of zmq-raft do not.
-        self.is_ours = False
+        self.is_zmqraft = False
         self.entries_per_reply = 100
         self.first_index = 1
         self.snapshot = b""
@@ -104,7 +104,7 @@ class FakePeer:
             self._bound = threading.Event()
             self._thread = threading.Thread(target=self._run, name=f"fake peer {self.id}", daemon=True)
             self._thread.start()
-            assert self._bound.wait(PATIENCE_S)
+            assert self._bound.wait(WAIT_TIMEOUT_S)
 
     def stop(self) -> None:
         if self._thread is not None:
@@ -190,7 +190,7 @@ class FakePeer:
 
     def cluster_info(self) -> Frames:
         leader = self._peers.leader
-        cluster_id = ["a cluster id"] if self._peers.is_ours else []
+        cluster_id = ["a cluster id"] if self._peers.is_zmqraft else []
         return Protocols.REQUEST_CONFIGURATION.encode_response(
             leader == self.id, leader, self._peers.peer_list, *cluster_id
         )
@@ -254,7 +254,7 @@ def _entries_reply(*values: Any) -> Frames:
 
 def _bind(bound: zmq.Socket[bytes], url: str) -> None:
     """Bind, and retry while the previous socket is still closing in the background."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while True:
         try:
             bound.bind(url)

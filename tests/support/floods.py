@@ -8,7 +8,7 @@ import select
 import socket
 from collections.abc import Callable, Iterator, Sequence
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection, hostile_messages
 from support.local_cluster import RawClient
 from support.process_cluster import SECRET
@@ -33,7 +33,7 @@ def half_open_connections(url: str, count: int = 10_000) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         for number in range(count):
-            connection = stack.enter_context(socket.create_connection(("127.0.0.1", _port(url)), PATIENCE_S))
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", _port(url)), WAIT_TIMEOUT_S))
             if number % 2:
                 connection.sendall(GREETING)
             yield
@@ -61,7 +61,7 @@ def garbage(url: str, count: int = 20_000) -> Iterator[None]:
 def unread_replies(url: str, clients: int = 8, count: int = 800) -> Iterator[None]:
     """Ask for entries of 1 MiB, and never read a reply."""
     with contextlib.ExitStack() as stack:
-        writer = stack.enter_context(ZmqRaftClient(url, secret=SECRET, deadline_s=PATIENCE_S))
+        writer = stack.enter_context(ZmqRaftClient(url, secret=SECRET, timeout=WAIT_TIMEOUT_S))
         indexes = [writer.request_update(None, bytes(_ENTRY_SIZE)) for _ in range(_ENTRIES)]
         readers = [stack.enter_context(RawClient(url, receives_max=1)) for _ in range(clients)]
         for number in range(count):

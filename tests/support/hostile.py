@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterator
 from random import Random
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from zmqraft.protocol import encode_uint
 
 #: The types of messages between peers.
@@ -68,7 +68,7 @@ class RawConnection:
 
     def __init__(self, port: int, socket_type: bytes, properties: bytes = b"") -> None:
         """``properties`` are further ones, as in the command READY."""
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=WAIT_TIMEOUT_S)
         self.socket.sendall(b"\xff" + bytes(8) + b"\x7f\3\0NULL".ljust(55, b"\0"))
         self.read(64)
         ready = b"\5READY\x0bSocket-Type" + len(socket_type).to_bytes(4, "big") + socket_type + properties

@@ -43,7 +43,7 @@ async def main(me: str) -> None:
                 print("error", repr(error))
             await asyncio.sleep(0.01)
 
-    async with Peer(me, PEERS, journal, data="data", secret="demo") as peer:
+    async with Peer(me, PEERS, journal, data_dir="data", secret="demo") as peer:
         await asyncio.gather(*(work() for _ in range(10)))
 
 

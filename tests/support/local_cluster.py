@@ -9,7 +9,7 @@ from pathlib import Path
 
 import zmq
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
@@ -20,15 +20,15 @@ from zmqraft.server.runtime.peer import ZmqRaft
 
 SECRET = b"sekret"
 #: Election timeouts for tests in which the leader must not change, not even on a slow disk.
-PATIENT = {"election_timeout_min": 3000, "election_timeout_max": 4000}
+RELAXED_TIMEOUTS = {"election_timeout_min": 3000, "election_timeout_max": 4000}
 
 
 def wait_for(condition: Callable[[], object], what: str) -> None:
     """Wait until a condition holds. Raise AssertionError at the deadline."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited {PATIENCE_S:g} s in vain for: {what}")
+            raise AssertionError(f"waited {WAIT_TIMEOUT_S:g} s in vain for: {what}")
         time.sleep(0.005)
 
 
@@ -84,7 +84,7 @@ class RawClient:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
         self.socket.linger = 0
-        self.socket.rcvtimeo = int(PATIENCE_S * 1000)
+        self.socket.rcvtimeo = int(WAIT_TIMEOUT_S * 1000)
         self.socket.rcvhwm = receives_max
         connect(self.socket, url, keys)
 

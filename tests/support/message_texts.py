@@ -45,7 +45,7 @@ def _request_text(message_type: bytes, frames: Sequence[bytes]) -> str:
     if message_type == constants.COMMIT_NOTICE:
         *_, term, commit = Protocols.COMMIT_NOTICE.decode_request(frames)
         return f"committed term {term}, {commit}"
-    if message_type in (constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT):
+    if message_type in (constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT):
         _, _, _, term, index, last_term, *_ = Protocols.INSTALL_SNAPSHOT.decode_request(frames)
         return f"snapshot term {term}, {index}:{last_term}"
     return "make way" if message_type == constants.TRANSFER_NOTICE else "ping"

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S, PROXIED, free_ports, running_peer, stop
+from support.command import PROXIED, WAIT_TIMEOUT_S, free_ports, running_peer, stop
 from support.local_cluster import wait_for
 from support.logs import read_all
 from support.node import NodeProgram
@@ -146,7 +146,7 @@ class MixedCluster:
                 peer.kill()
             else:
                 peer.send_signal(signal.SIGKILL)
-                peer.communicate(timeout=PATIENCE_S)
+                peer.communicate(timeout=WAIT_TIMEOUT_S)
 
     def stop(self, *peer_ids: str) -> None:
         """Stop peers cleanly, by default all. Raise AssertionError if one fails or writes to standard error."""
@@ -185,7 +185,7 @@ class MixedCluster:
         return peer
 
     def client(self) -> ZmqRaftClient:
-        return ZmqRaftClient(self.urls, secret=self.secret, deadline_s=PATIENCE_S)
+        return ZmqRaftClient(self.urls, secret=self.secret, timeout=WAIT_TIMEOUT_S)
 
     def leader_id(self) -> str:
         with self.client() as client:
@@ -224,7 +224,7 @@ class MixedCluster:
 
             def have() -> bool:
                 self.check()
-                found.update({id: each.request_log_info(deadline_s=PATIENCE_S) for id, each in clients.items()})
+                found.update({id: each.request_log_info(timeout=WAIT_TIMEOUT_S) for id, each in clients.items()})
                 return all(info.last_applied >= index for info in found.values())
 
             wait_for(have, f"index {index} on every peer; they have {found}")

@@ -41,7 +41,7 @@ RAFT = (
         "a late reply counts as the answer to a newer request",
         "5, 13, 16",
         both(
-            changed(RemotePeer, "answered_by", "if message[0][0] == message_id:", "if True:"),
+            changed(RemotePeer, "acknowledged_by", "if message[0][0] == message_id:", "if True:"),
             changed(Progress, "maybe_decrease", "max(wanted, self.match + 1)", "max(wanted, 1)"),
         ),
         (_TRANSCRIPT, {"name": "13_16_late_refusals"}),
@@ -259,7 +259,7 @@ RAFT = (
     Mutant.of(
         "a follower that has lost its data confirms reads",
         "28",
-        changed(Progress, "maybe_decrease", "if prev_index <=", "self.read_answered = read\n    if prev_index <="),
+        changed(Progress, "maybe_decrease", "if prev_index <=", "self.read_acknowledged = read\n    if prev_index <="),
         "simulation/engine/test_read_index.py::test_a_follower_that_has_lost_its_data_confirms_nothing",
     ),
     # --- snapshots ---

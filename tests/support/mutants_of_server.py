@@ -10,7 +10,7 @@ from zmqraft.server.engine import startup as recovery
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.engine.peers.inbound import PeerRequests
+from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 from zmqraft.server.runtime import compaction
 
@@ -40,7 +40,7 @@ SERVER = (
     Mutant.of(
         "turns are short whatever is due",
         "31",
-        lambda: without(Engine, "_next_full_turn", math.inf),
+        lambda: without(Engine, "_next_full_iteration", math.inf),
         "simulation/engine/test_membership.py::test_the_same_request_again_is_the_same_change",
     ),
     Mutant.of(
@@ -98,7 +98,7 @@ SERVER = (
             changed(ClientRequests, "leadership_lost", "self.intake.close()\n", "pass\n"),
             changed(
                 Engine,
-                "_begin_full_turn",
+                "_begin_full_iteration",
                 "if self.raft.is_leader:\n        self._propose",
                 "if True:\n        self._propose",
             ),
@@ -180,7 +180,7 @@ SERVER = (
         both(
             changed(
                 Engine,
-                "finish_turn",
+                "finish_iteration",
                 "self._write_unwritten()\n",
                 "self._write_unwritten()\n    self._follow_configuration(now)\n",
             ),
@@ -199,7 +199,7 @@ SERVER = (
     Mutant.of(
         "a deposed leader answers reads",
         "38, W11",
-        changed(ClientRequests, "answer_reads", "while reads and reads[0][0] <= confirmed:", "while reads:"),
+        changed(ClientRequests, "serve_reads", "while reads and reads[0][0] <= confirmed:", "while reads:"),
         (_TRANSCRIPT, {"name": "38_read_of_a_deposed_leader"}),
     ),
     Mutant.of(
@@ -212,7 +212,7 @@ SERVER = (
                 "raft.commit_index if raft.commits_in_term else None",
                 "raft.commit_index",
             ),
-            changed(ClientRequests, "answer_reads", " or not raft.commits_in_term", ""),
+            changed(ClientRequests, "serve_reads", " or not raft.commits_in_term", ""),
         ),
         (_TRANSCRIPT, {"name": "39_read_before_the_own_term"}),
     ),
@@ -234,7 +234,7 @@ SERVER = (
         "24",
         both(
             changed(IncomingSnapshot, "take", "if chunk.offset != self._offset:", "if False:"),
-            changed(PeerRequests, "_handle", "if key == self._last[0]:", "if False:"),
+            changed(InboundRpcs, "_handle", "if key == self._last[0]:", "if False:"),
         ),
         f"{_INSTALL}::test_a_chunk_that_comes_twice_counts_once",
     ),

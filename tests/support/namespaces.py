@@ -217,8 +217,8 @@ class NamespaceNetwork:
         in_flight: deque[tuple[float, socket.socket, bytes]] = deque()
 
         def forward() -> None:
-            timeout_s = max(0, in_flight[0][0] - time.monotonic()) if in_flight else _POLL_S
-            for source in _readable(ports, timeout_s):
+            timeout = max(0, in_flight[0][0] - time.monotonic()) if in_flight else _POLL_S
+            for source in _readable(ports, timeout):
                 frame, (_, _, kind, *_) = source.recvfrom(1 << 17)
                 if kind != socket.PACKET_OUTGOING:
                     due = time.monotonic() + round_trip_s / 2
@@ -292,11 +292,11 @@ class _RuleCut:
             _run(*prefix, "nft", "delete", "table", "ip", self._table)
 
 
-def _readable(sockets: list[socket.socket], timeout_s: float) -> list[socket.socket]:
+def _readable(sockets: list[socket.socket], timeout: float) -> list[socket.socket]:
     poll = select.poll()
     for each in sockets:
         poll.register(each, select.POLLIN)
-    ready = dict(poll.poll(timeout_s * 1000))
+    ready = dict(poll.poll(timeout * 1000))
     return [each for each in sockets if each.fileno() in ready]
 
 

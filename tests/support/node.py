@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 
 __all__ = ["LONG", "SCRIPTS", "NodeCallError", "NodeProgram", "install_modules", "missing_for_node"]
 
@@ -48,7 +48,7 @@ def missing_for_node() -> str | None:
     for tool in _TOOLS:
         if shutil.which(tool) is None:
             return f"{tool} is missing"
-    found = subprocess.run(["pkg-config", "--exists", "libzmq"], check=False, timeout=PATIENCE_S)
+    found = subprocess.run(["pkg-config", "--exists", "libzmq"], check=False, timeout=WAIT_TIMEOUT_S)
     return None if found.returncode == 0 else "libzmq's headers are missing (Debian: libzmq3-dev)"
 
 
@@ -134,14 +134,14 @@ class NodeProgram:
 
     def call(self, op: str, **parameters: Any) -> Any:
         """Call an operation of the script, and wait for the result. Raise NodeCallError if zmq-raft raised an error."""
-        return self.start_call(op, **parameters).result(2 * PATIENCE_S)
+        return self.start_call(op, **parameters).result(2 * WAIT_TIMEOUT_S)
 
     def wait_events(self, enough: Callable[[list[dict[str, Any]]], object], what: str) -> list[dict[str, Any]]:
         """Wait until ``enough(events)``, and return all events so far.
 
         Raise AssertionError if the process ends, or at the deadline.
         """
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         with self._changed:
             while not enough(self.events):
                 if self._ended:
@@ -159,8 +159,8 @@ class NodeProgram:
         """End the script by closing its standard input. Raise AssertionError if its exit status is not 0."""
         assert self.process.stdin is not None
         self.process.stdin.close()
-        status = self.process.wait(PATIENCE_S)
-        self._reader.join(PATIENCE_S)
+        status = self.process.wait(WAIT_TIMEOUT_S)
+        self._reader.join(WAIT_TIMEOUT_S)
         if status != 0:
             raise AssertionError(self._obituary())
         self._close_files()
@@ -168,8 +168,8 @@ class NodeProgram:
     def kill(self) -> None:
         if self.running:
             self.process.send_signal(signal.SIGKILL)
-        self.process.wait(PATIENCE_S)
-        self._reader.join(PATIENCE_S)
+        self.process.wait(WAIT_TIMEOUT_S)
+        self._reader.join(WAIT_TIMEOUT_S)
         self._close_files()
 
     def _close_files(self) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.node import NodeCallError, NodeProgram
 from zmqraft import RequestExpiredError
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
@@ -21,7 +21,7 @@ from zmqraft.protocol import EntryType, LogEntry
 __all__ = ["NodeClient", "NodeSubscriber", "entry_of", "item_of"]
 
 #: The timeout of requests.
-_TIMEOUT_MS = PATIENCE_S * 1000
+_TIMEOUT_MS = WAIT_TIMEOUT_S * 1000
 
 
 def entry_of(value: dict[str, Any]) -> LogEntry:

@@ -11,7 +11,7 @@ from concurrent import futures
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S, free_ports, started_command, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, started_command, write_config
 from support.local_cluster import wait_for
 from support.logs import read_all
 from zmqraft.cli.keys import create_key
@@ -57,9 +57,9 @@ class PeerProcess:
         """Send a signal, if any, wait for the end, and return the exit status."""
         if number is not None:
             self.process.send_signal(number)
-        status = self.process.wait(PATIENCE_S)
+        status = self.process.wait(WAIT_TIMEOUT_S)
         for reader in self._readers:
-            reader.join(PATIENCE_S)
+            reader.join(WAIT_TIMEOUT_S)
         return status
 
 
@@ -130,7 +130,7 @@ class ProcessCluster:
     def client(self) -> ZmqRaftClient:
         """Return a client that is closed with the cluster."""
         client = ZmqRaftClient(
-            list(self.urls.values()), secret=SECRET, keys=self._client_key, deadline_s=2 * PATIENCE_S
+            list(self.urls.values()), secret=SECRET, keys=self._client_key, timeout=2 * WAIT_TIMEOUT_S
         )
         return self._stack.enter_context(client)
 
@@ -143,7 +143,7 @@ class ProcessCluster:
         for peer_id in self.ids:
             with self.peer_client(peer_id) as client:
                 wait_for(
-                    lambda: client.request_log_info(deadline_s=PATIENCE_S).last_applied >= last_index,
+                    lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).last_applied >= last_index,
                     f"index {last_index} on peer {peer_id}",
                 )
 
@@ -203,7 +203,7 @@ class Writer(threading.Thread):
     def stop(self) -> None:
         """Stop the thread, which gives up its current update. Raise its error, if any."""
         self._stopping.set()
-        self.join(PATIENCE_S)
+        self.join(WAIT_TIMEOUT_S)
         assert not self.is_alive()
         if self.error is not None:
             raise self.error

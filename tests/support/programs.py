@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import zmqraft
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
 
 #: The addresses in the programs, which are those of the peers a, b and c.
@@ -61,7 +61,7 @@ class Programs:
     def stop(self, process: str) -> None:
         """End a process as Ctrl-C does, and wait for that."""
         self.processes[process].send_signal(signal.SIGINT)
-        self.processes[process].wait(PATIENCE_S)
+        self.processes[process].wait(WAIT_TIMEOUT_S)
         self.kill(process)
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ _SHOWN = (
     constants.REQUEST_VOTE,
     constants.APPEND_ENTRIES,
     constants.INSTALL_SNAPSHOT,
-    constants.OWN_INSTALL_SNAPSHOT,
+    constants.EXTENDED_INSTALL_SNAPSHOT,
     constants.COMMIT_NOTICE,
     constants.TRANSFER_NOTICE,
     constants.PING,
@@ -70,7 +70,7 @@ class ScriptedCluster(VirtualCluster):
         self.syncs: dict[str, BackgroundSync] = {}
         #: Called for each message, with whether a cut has lost it, and around each turn.
         self.on_message: Callable[[Held, bool], None] = lambda held, is_lost: None
-        self.around_turn: Callable[[Peer, Callable[[], None]], None] = lambda peer, turn: turn()
+        self.around_iteration: Callable[[Peer, Callable[[], None]], None] = lambda peer, turn: turn()
         #: The peers that have something to do.
         self.due: list[Peer] = []
         # The type of each request, by socket identity and message id.
@@ -98,8 +98,8 @@ class ScriptedCluster(VirtualCluster):
                     self.limits.background_size_min = 0 if peer.id in self.slow else math.inf
                     if self.own and peer.role == "leader":
                         for other in peer.running._calls.peers.values():
-                            other.append_size_max = constants.OWN_APPEND_SIZE_MAX
-                    self.around_turn(peer, lambda peer=peer: peer.guard(peer.take_turn))  # type: ignore[misc]
+                            other.append_size_max = constants.PACKED_APPEND_SIZE_MAX
+                    self.around_iteration(peer, lambda peer=peer: peer.guard(peer.run_iteration))  # type: ignore[misc]
 
     def elapse(self, peer: Peer, until: float) -> None:
         """Move the clock of a peer forward to a time."""

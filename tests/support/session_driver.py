@@ -79,7 +79,7 @@ class Driver:
             ClientSession(
                 peers or [(None, url) for url in URLS.values()],
                 secret=SECRET,
-                timeout_s=TIMEOUT_S,
+                timeout=TIMEOUT_S,
                 grace_delay_s=GRACE_S,
                 heartbeat_s=heartbeat_s,
             )
@@ -89,9 +89,7 @@ class Driver:
     def for_peer(cls, peer_id: str = "1") -> Driver:
         """Return a session for one peer."""
         peers: list[tuple[str | None, str]] = [(None, URLS[peer_id])]
-        return cls(
-            ClientSession(peers, secret=SECRET, timeout_s=TIMEOUT_S, grace_delay_s=GRACE_S, follows_leader=False)
-        )
+        return cls(ClientSession(peers, secret=SECRET, timeout=TIMEOUT_S, grace_delay_s=GRACE_S, follows_leader=False))
 
     # --- the world ------------------------------------------------------------------------------------------------
 
@@ -150,9 +148,9 @@ class Driver:
         self.session.start(request, self.now)
         self.flush()
 
-    def update(self, data: bytes = b"data", *, request_id: bytes | None = None, deadline_s: float = 1e9) -> Sink:
+    def update(self, data: bytes = b"data", *, request_id: bytes | None = None, timeout: float = 1e9) -> Sink:
         sink = Sink()
-        self.start(UpdateRequest(SECRET, request_id or new_request_id(), data, sink, self.now + deadline_s))
+        self.start(UpdateRequest(SECRET, request_id or new_request_id(), data, sink, self.now + timeout))
         return sink
 
     # --- replies --------------------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ class ClusterWithClient(SimulatedCluster):
     def __init__(self, seed: int) -> None:
         super().__init__(3, seed, trace_kept=100)
         urls = [(None, self.url_of(peer_id)) for peer_id in self.ids]
-        self.session = ClientSession(urls, secret=SECRET, timeout_s=TIMEOUT_S, grace_delay_s=GRACE_S)
+        self.session = ClientSession(urls, secret=SECRET, timeout=TIMEOUT_S, grace_delay_s=GRACE_S)
         self.subscription: Subscription | None = None
         self.question_count = 0
         self._loss_random = Random(f"{seed} published")

@@ -124,7 +124,7 @@ class Transcript:
             int(count), own="ours" in words, prevent_spiral_elections="prevote" in words, **settings
         )
         self._cluster.on_message = self._show_message
-        self._cluster.around_turn = self._show_turn
+        self._cluster.around_iteration = self._show_turn
         self._invariants = Invariants(self._cluster)
 
     def _do_given(self, name: str, *terms: str) -> None:

@@ -40,7 +40,7 @@ class Box(Replicated):
 def check(peer: Peer, counters: Counters, box: Box) -> None:
     total: int = peer.apply(counters.add, "x", amount=2)
     peer.apply(box.put, str(total))
-    peer.options(deadline_s=3).apply(counters.add, "x")
+    peer.options(timeout=3).apply(counters.add, "x")
     peer.apply(counters.add)  # type: ignore[call-arg]
     peer.apply(counters.add, 5)  # type: ignore[arg-type]
     peer.apply(counters.add, "x", number=5)  # type: ignore[call-arg]

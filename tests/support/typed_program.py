@@ -76,7 +76,7 @@ def broadcast() -> StateMachineBase:
 
 
 def update(client: ZmqRaftClient | ZmqRaftPeerClient) -> None:
-    assert_type(client.request_update(None, b"data", deadline_s=1.0), int)
+    assert_type(client.request_update(None, b"data", timeout=1.0), int)
     assert_type(client.submit_update(b"data"), Future[int])
     assert_type(client.request_config(), ClusterInfo)
     assert_type(client.request_log_info(), LogInfo)
@@ -118,7 +118,7 @@ class AsyncMachine(zmqraft.asyncio.StateMachineBase):
 
 def results(peer: ZmqRaft) -> int:
     assert_type(peer.wait_applied(5), Future[int])
-    assert_type(peer.read_index(deadline_s=1.0), Future[int])
+    assert_type(peer.read_index(timeout=1.0), Future[int])
     return int(peer.update(b"data").result())
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.node_clients import NodeClient
 from support.process_cluster import check_entries
 from zmqraft import new_request_id
@@ -21,14 +21,14 @@ from zmqraft.protocol import LogEntry
 __all__ = ["Writers", "check_logs"]
 
 _IN_FLIGHT = 8
-_WAIT_S = 2 * PATIENCE_S
+_WAIT_S = 2 * WAIT_TIMEOUT_S
 
 
 class Writers:
     """Two clients of zmqraft and one of zmq-raft."""
 
     def __init__(self, modules: Path, urls: Sequence[str], secret: str) -> None:
-        self._python = [ZmqRaftClient(urls, secret=secret, deadline_s=_WAIT_S) for _ in range(2)]
+        self._python = [ZmqRaftClient(urls, secret=secret, timeout=_WAIT_S) for _ in range(2)]
         self._node = NodeClient(modules, urls, secret=secret)
         #: The index of every acknowledged update, by its request id.
         self.acknowledged: dict[bytes, int] = {}

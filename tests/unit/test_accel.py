@@ -26,7 +26,7 @@ sys.modules["zmqraft._speedups.frames"] = None
 """
 START_PEER = """
 from zmqraft import KeyValue, Peer
-with Peer("{name}", {{"{name}": "127.0.0.1:{port}"}}, KeyValue(), data="{name}", secret="s"):
+with Peer("{name}", {{"{name}": "127.0.0.1:{port}"}}, KeyValue(), data_dir="{name}", secret="s"):
     pass
 """
 #: Breaks a compiled module with an error other than ImportError, which must not be hidden.

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import COMPILED, MODULES, PURE, public_names, twin
+from support.builds import COMPILED, MODULES, PURE, build_module, public_names
 
 SOURCES = Path(__file__).parents[2] / "_speedups"
 #: An object of each class, since attributes that a pure class sets in __init__ are not visible in the class.
@@ -53,16 +53,16 @@ def constructor(module: str, name: str) -> list[tuple[str, str | None]]:
 @pytest.mark.parametrize("module", MODULES)
 def test_the_same_names_are_defined(build: str, module: str) -> None:
     """The helpers of a compiled twin have no names in Python."""
-    defined = twin(module, build)
+    defined = build_module(module, build)
     own = [name for name in public(defined) if getattr(getattr(defined, name), "__module__", "") == defined.__name__]
     assert sorted(own) == sorted(public_names(module))
-    assert [name for name in own if not hasattr(twin(module, PURE), name)] == []
+    assert [name for name in own if not hasattr(build_module(module, PURE), name)] == []
 
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), FUNCTIONS)
 def test_functions_have_the_same_signature(build: str, module: str, name: str) -> None:
-    pure, compiled = (getattr(twin(module, which), name) for which in (PURE, build))
+    pure, compiled = (getattr(build_module(module, which), name) for which in (PURE, build))
     assert signature(compiled) == signature(pure)
     assert inspect.getdoc(compiled) == inspect.getdoc(pure)
 
@@ -70,9 +70,9 @@ def test_functions_have_the_same_signature(build: str, module: str, name: str) -
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), CLASSES)
 def test_classes_have_the_same_methods(build: str, module: str, name: str) -> None:
-    pure, compiled = (getattr(twin(module, which), name) for which in (PURE, build))
+    pure, compiled = (getattr(build_module(module, which), name) for which in (PURE, build))
     assert inspect.getdoc(compiled) == inspect.getdoc(pure)
-    instances = [MAKE[name](twin(module, which)) for which in (PURE, build)]
+    instances = [MAKE[name](build_module(module, which)) for which in (PURE, build)]
     assert public(instances[1]) == public(instances[0])
     for method in public(pure):
         if callable(getattr(pure, method)):
@@ -85,6 +85,6 @@ def test_classes_have_the_same_methods(build: str, module: str, name: str) -> No
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), CLASSES)
 def test_classes_are_made_alike(build: str, module: str, name: str) -> None:
-    made = inspect.signature(getattr(twin(module, PURE), name)).parameters.values()
+    made = inspect.signature(getattr(build_module(module, PURE), name)).parameters.values()
     expected = [(part.name, None if part.default is part.empty else repr(part.default)) for part in made]
     assert constructor(module, name) == expected

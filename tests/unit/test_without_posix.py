@@ -40,7 +40,7 @@ asyncio.run(main())
 """
 PEER = """
 from zmqraft import KeyValue, Peer
-with Peer("a", {"a": "127.0.0.1:1"}, KeyValue(), data="data", secret="sekret"):
+with Peer("a", {"a": "127.0.0.1:1"}, KeyValue(), data_dir="data", secret="sekret"):
     pass
 """
 

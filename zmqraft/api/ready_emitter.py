@@ -72,6 +72,6 @@ class ReadyEmitter(Emitter):
         """Whether `set_ready` was called."""
         return self._ready.is_set()
 
-    def wait_ready(self, timeout_s: float | None = None) -> bool:
-        """Wait for the "ready" flag, at most ``timeout_s`` seconds. Return whether it is set."""
-        return self._ready.wait(timeout_s)
+    def wait_ready(self, timeout: float | None = None) -> bool:
+        """Wait for the "ready" flag, at most ``timeout`` seconds. Return whether it is set."""
+        return self._ready.wait(timeout)

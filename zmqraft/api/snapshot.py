@@ -33,7 +33,7 @@ class SnapshotContext:
     #: Ids whose own time (seconds since the epoch) is at or before this one may be forgotten.
     requests_forgotten_until: int = 0
     #: Whether all members ran zmqraft when the snapshot was taken. If not, some may run zmq-raft.
-    is_ours: bool = False
+    is_zmqraft: bool = False
 
     @classmethod
     def unknown(cls, now_seconds: int) -> SnapshotContext:

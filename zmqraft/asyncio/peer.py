@@ -188,14 +188,14 @@ class ZmqRaft(PeerProperties):
         if self.peer.state not in ("closed", "failed"):
             await self._ended.wait()
 
-    async def update(self, data: Bytes, *, request_id: bytes | None = None, deadline_s: float | None = None) -> Any:
+    async def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Any:
         """Append ``data`` to the log, and return what this peer's state machine has returned for the entry.
 
         This works on every peer, not only on the leader. See `zmqraft.server.ZmqRaft.update` for the errors. If it is
         cancelled, the update may or may not get into the log; repeat it with the same ``request_id``.
         """
         # In a thread, because this blocks while too many updates are in flight.
-        future = await asyncio.to_thread(self.peer.update, data, request_id=request_id, deadline_s=deadline_s)
+        future = await asyncio.to_thread(self.peer.update, data, request_id=request_id, timeout=timeout)
         return await asyncio.wrap_future(future)
 
     async def wait_applied(self, index: int) -> int:
@@ -205,13 +205,13 @@ class ZmqRaft(PeerProperties):
         """
         return await asyncio.wrap_future(self.peer.wait_applied(index))
 
-    async def read_index(self, *, deadline_s: float | None = None) -> int:
+    async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until this peer's state machine is up to date enough for a linearizable read.
 
         Return the index that it had to reach. This works like `zmqraft.server.ZmqRaft.read_index`, with the same
         errors.
         """
-        return await asyncio.wrap_future(self.peer.read_index(deadline_s=deadline_s))
+        return await asyncio.wrap_future(self.peer.read_index(timeout=timeout))
 
     async def compact(self, *, force: bool = False) -> int:
         """Take a snapshot of the state machine, which replaces the entries up to there, and return its index.

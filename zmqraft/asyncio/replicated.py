@@ -212,8 +212,8 @@ class Peer(PeerBase):
         """
         return self._apply(command, args, kwargs)
 
-    async def _result(self, future: Future[_T], timeout_s: float | None = None) -> _T:
-        return await asyncio.wait_for(asyncio.wrap_future(future), timeout_s)
+    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
+        return await asyncio.wait_for(asyncio.wrap_future(future), timeout)
 
     def _submit(self, data: bytes) -> Awaitable[bytes]:
         # This is not a coroutine function, because each coroutine costs time.
@@ -227,11 +227,11 @@ class Peer(PeerBase):
         result: asyncio.Future[bytes] = loop.create_future()
         request_id = self._request_id or new_request_id()
         if node.in_flight < _IN_FLIGHT_MAX and len(data) <= _SMALL_SIZE:
-            node.submit(data, request_id, self._deadline_s, result)
+            node.submit(data, request_id, self._timeout, result)
             return result
 
         async def submit() -> bytes:
-            await asyncio.to_thread(node.submit, data, request_id, self._deadline_s, result)
+            await asyncio.to_thread(node.submit, data, request_id, self._timeout, result)
             return await result
 
         return submit()
@@ -259,19 +259,19 @@ class Peer(PeerBase):
         return self._changes(target)
 
     @contextlib.asynccontextmanager
-    async def lock(self, name: str, *, lease_s: float = 5.0) -> AsyncIterator[Lease]:
+    async def lock(self, name: str, *, ttl: float = 5.0) -> AsyncIterator[Lease]:
         """Wait for a lock that one program in the cluster can hold: ``async with peer.lock("report") as lease:``.
 
-        The lease is renewed automatically. If that fails for ``lease_s`` seconds, for example because the network is
+        The lease is renewed automatically. If that fails for ``ttl`` seconds, for example because the network is
         down, the block is cancelled and raises LeaseLostError, because another program may get the lock.
         """
-        lease = await self._acquire(name, lease_s)
+        lease = await self._acquire(name, ttl)
         block = asyncio.current_task()
         assert block is not None
         cancelled_before = block.cancelling()
 
         async def renew() -> None:
-            await self._renew(lease, lease_s, asyncio.sleep)
+            await self._renew(lease, ttl, asyncio.sleep)
             block.cancel()
 
         renewing = asyncio.create_task(renew())
@@ -286,7 +286,7 @@ class Peer(PeerBase):
             renewing.cancel()
             await self._release(lease)
 
-    async def run_on_one(self, name: str, function: Callable[[], Awaitable[_T]], *, lease_s: float = 5.0) -> _T:
+    async def run_on_one(self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = 5.0) -> _T:
         """Run a coroutine function on one of the programs that call this, and return its result.
 
         The others wait. If the program ends or loses its connection, the next one runs the function. So after a loss,
@@ -294,7 +294,7 @@ class Peer(PeerBase):
         """
         while True:
             try:
-                async with self.lock(name, lease_s=lease_s):
+                async with self.lock(name, ttl=ttl):
                     return await function()
             except LeaseLostError as error:
                 logger.warning("%s: %s; waiting for it again", self.id, error)
@@ -328,11 +328,11 @@ class Client(ClientBase):
         """
         return cast(_R, await self._query(query, args, kwargs))
 
-    async def _request(self, url: str | None, name: str, *arguments: Any, deadline_s: float | None) -> Any:
+    async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
         if url is None:
-            return await getattr(self._client, name)(*arguments, deadline_s=deadline_s)
+            return await getattr(self._client, name)(*arguments, timeout=timeout)
         async with ZmqRaftPeerClient(url, self._options) as client:
-            return await getattr(client, name)(*arguments, deadline_s=deadline_s)
+            return await getattr(client, name)(*arguments, timeout=timeout)
 
     async def close(self) -> None:
         """Close the connections. May be called twice."""

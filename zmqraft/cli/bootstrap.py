@@ -29,10 +29,10 @@ def bootstrap(address: ClusterAddress) -> None:
     waiting = [peer for peer in cluster.up if peer.status.get("admission")]
     if not waiting:
         raise RequestError("no reachable peer is waiting for its first start; see zmqraft doctor")
-    url, secret, keys, timeout = waiting[0].url, address.secret, address.keys, address.timeout_s
-    with ZmqRaftPeerClient(url, secret=secret, keys=keys, deadline_s=timeout) as peer:
+    url, secret, keys, timeout = waiting[0].url, address.secret, address.keys, address.timeout
+    with ZmqRaftPeerClient(url, secret=secret, keys=keys, timeout=timeout) as peer:
         is_accepted, reason = peer.request(Protocols.BOOTSTRAP)
     if not is_accepted:
         raise RequestError(reason)
-    with ZmqRaftClient([url], secret=secret, keys=keys, deadline_s=timeout) as client:
+    with ZmqRaftClient([url], secret=secret, keys=keys, timeout=timeout) as client:
         remark(f"the cluster has started, and {client.request_config().leader_id} leads")

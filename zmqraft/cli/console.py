@@ -36,7 +36,7 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
     os.environ["ZMQRAFT_SECRET"] = os.fsdecode(cluster.secret)
     if cluster.keys is not None:
         os.environ["ZMQRAFT_KEYS"] = cluster.keys
-    os.environ["ZMQRAFT_TIMEOUT"] = str(cluster.timeout_s)
+    os.environ["ZMQRAFT_TIMEOUT"] = str(cluster.timeout)
     group, is_terminal, has_failed = ctx.find_root().command, sys.stdin.isatty(), False
     names = group.list_commands(ctx) if isinstance(group, click.Group) else []
     for line in prompted_lines(names) if is_terminal else sys.stdin:

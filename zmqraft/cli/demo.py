@@ -135,7 +135,7 @@ def _lose_leader(
 
     def find_leader(killed: str = "") -> str:
         def ask() -> str | None:
-            leader_id = client.request_config(deadline_s=_DEADLINE_S).leader_id
+            leader_id = client.request_config(timeout=_DEADLINE_S).leader_id
             return None if leader_id == killed else leader_id
 
         return interruption.wait_for(ask, "no leader was elected")
@@ -150,7 +150,7 @@ def _lose_leader(
     start = last = time.monotonic()
     # For a short file, only a fraction of the lines is under way, so that the file is not finished too early.
     in_flight = max(min(_IN_FLIGHT_MAX, total // _IN_FLIGHT_PART), 1)
-    with client.request_updates(lines, in_flight, deadline_s=_DEADLINE_S) as committed:
+    with client.request_updates(lines, in_flight, timeout=_DEADLINE_S) as committed:
         for index in committed:
             interruption.check()
             indexes.append(index)
@@ -259,7 +259,7 @@ class _Cluster:
 
     def wait_committed(self, peer_id: str, index: int) -> None:
         """Wait until a peer knows that the entry at ``index`` is committed."""
-        with ZmqRaftPeerClient(self.urls[peer_id], secret=self.secret, deadline_s=_REQUEST_DEADLINE_S) as peer:
+        with ZmqRaftPeerClient(self.urls[peer_id], secret=self.secret, timeout=_REQUEST_DEADLINE_S) as peer:
 
             def has_committed() -> bool:
                 with contextlib.suppress(RequestError):
@@ -331,13 +331,13 @@ class Interruption:
         if self._requested:
             raise click.Abort
 
-    def wait_for(self, probe: Callable[[], _Result | None], failure: str, deadline_s: float = _DEADLINE_S) -> _Result:
+    def wait_for(self, probe: Callable[[], _Result | None], failure: str, timeout: float = _DEADLINE_S) -> _Result:
         """Call ``probe`` repeatedly, and return its first result that is true. Raises DemoError after the deadline."""
-        deadline = time.monotonic() + deadline_s
+        deadline = time.monotonic() + timeout
         while not (result := probe()):
             self.check()
             if time.monotonic() > deadline:
-                raise DemoError(f"{failure} within {deadline_s:.0f} s")
+                raise DemoError(f"{failure} within {timeout:.0f} s")
             time.sleep(_POLL_S)
         return result
 

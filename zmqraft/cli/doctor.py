@@ -26,7 +26,7 @@ from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
-from zmqraft.utils import PeerAnswer, ask_peers
+from zmqraft.utils import PeerResponse, query_peers
 
 #: The exit status if nothing can be changed in the cluster. It is 1 if the cluster works, but something is wrong.
 _STATUS_STOPPED: Final = 3
@@ -137,20 +137,20 @@ def look(address: ClusterAddress) -> Cluster:
     return Cluster([*peers.values()], members, listed, cluster_id, option)
 
 
-def _ask(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str, PeerAnswer]]:
+def _ask(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str, PeerResponse]]:
     """Return for each url how the connection began, and the answer of the peer."""
     with ThreadPoolExecutor(len(urls) or 1) as executor:
         connections = dict(zip(urls, executor.map(lambda url: _connect(url, address), urls), strict=True))
     reached = [url for url, connection in connections.items() if connection not in _TROUBLES]
-    answers = ask_peers(reached, address.secret, address.timeout_s, keys=address.keys, with_status=True)
-    return {url: (connection, answers.get(url, PeerAnswer())) for url, connection in connections.items()}
+    answers = query_peers(reached, address.secret, address.timeout, keys=address.keys, with_status=True)
+    return {url: (connection, answers.get(url, PeerResponse())) for url, connection in connections.items()}
 
 
 def _connect(url: str, address: ClusterAddress) -> str:
     """Return "" if a peer could answer at a url, and otherwise a key of `_TROUBLES`."""
     _, key = split_key(url)
     try:
-        with socket.create_connection(host_and_port(url), address.timeout_s) as connection:
+        with socket.create_connection(host_and_port(url), address.timeout) as connection:
             try:
                 mechanism = read_mechanism(connection)
             except TimeoutError:
@@ -170,7 +170,7 @@ def _connect(url: str, address: ClusterAddress) -> str:
     return "keys needed" if address.keys is None else "no keys"
 
 
-def _members(answers: Iterable[PeerAnswer]) -> tuple[str | None, dict[str, str]]:
+def _members(answers: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
     """Return the id and the members of the cluster to which most peers belong; None and nothing if nobody answers."""
     # For each cluster, what its peers say: whether they lead, their term, and the members.
     clusters: dict[str | None, list[tuple[bool, int, Peers]]] = defaultdict(list)
@@ -189,7 +189,7 @@ def _members(answers: Iterable[PeerAnswer]) -> tuple[str | None, dict[str, str]]
     return cluster_id, dict(members)
 
 
-def _trouble(peer_id: str, url: str, connection: str, answer: PeerAnswer, address: ClusterAddress) -> Finding | None:
+def _trouble(peer_id: str, url: str, connection: str, answer: PeerResponse, address: ClusterAddress) -> Finding | None:
     """Return why a peer does not answer, if that is known."""
     if connection in _TROUBLES:
         if connection == "does not run" and (reason := _why_stopped(peer_id, address)) is not None:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from zmqraft.client import LogInfo
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.peers.identities import Rejection
-from zmqraft.utils import PeerAnswer
+from zmqraft.utils import PeerResponse
 
 __all__ = ["Cluster", "Finding", "Peer", "examine", "names"]
 
@@ -70,7 +70,7 @@ class Peer:
 
     id: str
     url: str
-    answer: PeerAnswer
+    answer: PeerResponse
     trouble: Finding | None = None
 
     @property

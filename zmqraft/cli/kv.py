@@ -81,7 +81,7 @@ def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
 @request_id_option
 @_revision_option
 @click.option(
-    "--ttl", "ttl_s", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Delete KEY after this time."
+    "--ttl", "ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Delete KEY after this time."
 )
 @click.argument("key")
 @click.argument("value", required=False)
@@ -91,7 +91,7 @@ def put(
     value: str | None,
     request_id: bytes | None,
     revision: int | None,
-    ttl_s: float | None,
+    ttl: float | None,
 ) -> int:
     """Store VALUE, or standard input, under KEY. Print the revision.
 
@@ -99,7 +99,7 @@ def put(
     """
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with _client(cluster, request_id) as client:
-        changed = client.apply(KeyValue.put, key, _as_text(data), ttl_s=ttl_s, revision=revision)
+        changed = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
     if not changed:
         return STATUS_ABSENT
     Output().line(str(changed))
@@ -149,7 +149,7 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
     """
     with _client(cluster) as client:
         client.query(KeyValue.get, "")  # fails in time if this is no key-value store
-    with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys, deadline_s=cluster.timeout_s) as members:
+    with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys, timeout=cluster.timeout) as members:
         peers = urls_with_keys(members.request_config().peers, cluster.listed_urls)
     output, store = Output(), KeyValue()
     with Observer(peers, store, secret=cluster.secret, keys=cluster.keys) as observer:
@@ -170,7 +170,7 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
 def _client(cluster: ClusterAddress, request_id: bytes | None = None) -> Iterator[Client]:
     """Connect to the store. Its errors become messages for the user."""
     try:
-        with Client(cluster.urls, secret=cluster.secret, keys=cluster.keys, deadline_s=cluster.timeout_s) as client:
+        with Client(cluster.urls, secret=cluster.secret, keys=cluster.keys, timeout=cluster.timeout) as client:
             yield client.options(request_id=request_id)
     except OutcomeUnknownError as error:
         advice = f"to be sure, repeat it with --request-id {error.request_id.hex()}"

@@ -22,7 +22,7 @@ from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.config.validation import camel_case
-from zmqraft.utils import NO_ANSWER, PeerAnswer, ask_peers
+from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
 
 _POLL_S = 0.05
 #: A new member may be this many entries behind. It catches up on them in a moment.
@@ -77,7 +77,7 @@ def info(cluster: ClusterAddress, as_json: bool) -> int:
     return 0 if all(answer.log for answer in answers.values()) else 1
 
 
-def _ask_present(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerAnswer]:
+def _ask_present(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerResponse]:
     """Return the answers of peers, without waiting for those that are down."""
 
     def listens(url: str) -> bool:
@@ -91,11 +91,11 @@ def _ask_present(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, Peer
 
     with ThreadPoolExecutor(len(urls) or 1) as executor:
         present = [url for url, is_there in zip(urls, executor.map(listens, urls), strict=True) if is_there]
-    answers = ask_peers(present, cluster.secret, cluster.timeout_s, keys=cluster.keys)
-    return {url: answers.get(url, PeerAnswer(error=NO_ANSWER)) for url in urls}
+    answers = query_peers(present, cluster.secret, cluster.timeout, keys=cluster.keys)
+    return {url: answers.get(url, PeerResponse(error=NO_RESPONSE)) for url in urls}
 
 
-def _ids(answers: Iterable[PeerAnswer]) -> dict[str, str]:
+def _ids(answers: Iterable[PeerResponse]) -> dict[str, str]:
     """Map urls to peer ids. If the peers disagree, the leader wins, then the peer with the highest term."""
     known = [
         (answer.log.is_leader, answer.log.term, answer.config.peers)
@@ -105,7 +105,7 @@ def _ids(answers: Iterable[PeerAnswer]) -> dict[str, str]:
     return {url: peer_id for _, _, peers in sorted(known) for peer_id, url in peers}
 
 
-def _cells(answer: PeerAnswer) -> tuple[str, ...]:
+def _cells(answer: PeerResponse) -> tuple[str, ...]:
     log = answer.log
     if log is None:
         return (answer.error,)
@@ -113,7 +113,7 @@ def _cells(answer: PeerAnswer) -> tuple[str, ...]:
     return ("leader" if log.is_leader else "follower", *map(str, numbers))
 
 
-def _record(answer: PeerAnswer) -> dict[str, Any]:
+def _record(answer: PeerResponse) -> dict[str, Any]:
     if answer.log is None or answer.config is None:
         return {"error": answer.error}
     values = {camel_case(name): value for name, value in dataclasses.asdict(answer.log).items()}
@@ -172,7 +172,7 @@ def config(
     shows_only = not (add or delete or replace or takes_addresses)
     if shows_only and (dry_run or force):
         raise click.UsageError("--dry-run and --force need --add, --delete, --replace or --addresses")
-    with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys, deadline_s=cluster.timeout_s) as client:
+    with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys, timeout=cluster.timeout) as client:
         current = client.request_config()
         if shows_only:
             _show(as_json, current)
@@ -204,9 +204,9 @@ def _with_own_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange
     a peer that was named without one does not answer.
     """
     unnamed = [url for peer_id, url in change.added if peer_id == split_key(url)[0]]
-    timeout_s = cluster.timeout_s if unnamed else min(_PATIENCE_S, cluster.timeout_s)
+    timeout = cluster.timeout if unnamed else min(_PATIENCE_S, cluster.timeout)
     urls = [url for _, url in change.added]
-    answers = ask_peers(urls, cluster.secret, timeout_s, keys=cluster.keys, with_status=True)
+    answers = query_peers(urls, cluster.secret, timeout, keys=cluster.keys, with_status=True)
     ids = {}
     for peer_id, url in change.added:
         place = split_key(url)[0]
@@ -228,7 +228,7 @@ def _make_change(client: ZmqRaftClient, change: MemberChange, cluster: ClusterAd
         return client.request_config_update(None, change.after)
     except RequestTimeoutError as error:
         raise RequestError(
-            f"the change was not confirmed within {cluster.timeout_s:g} s, and may or may not have been made; "
+            f"the change was not confirmed within {cluster.timeout:g} s, and may or may not have been made; "
             "check the members with zmqraft config"
         ) from error
 
@@ -239,19 +239,19 @@ def _new_cluster(members: Peers, index: int, cluster: ClusterAddress) -> Cluster
     By then, another change may have followed, so its members may differ from ``members``. If there is no leader within
     the timeout, return ``members``, because the change itself was made.
     """
-    deadline = time.monotonic() + cluster.timeout_s
+    deadline = time.monotonic() + cluster.timeout
     with ZmqRaftClient(members, secret=cluster.secret, keys=cluster.keys) as client:
         while (left := deadline - time.monotonic()) > 0:
             try:
-                found = client.request_config(deadline_s=left)
+                found = client.request_config(timeout=left)
                 # The old leader steps down if it is not among the new members.
                 leads = found.leader_id in dict(found.peers)
-                if leads and client.request_log_info(deadline_s=left).last_applied >= index:
+                if leads and client.request_log_info(timeout=left).last_applied >= index:
                     return found
             except RequestTimeoutError:
                 break
             time.sleep(_POLL_S)
-    remark(f"no leader was found among the new members within {cluster.timeout_s:g} s; check with zmqraft info")
+    remark(f"no leader was found among the new members within {cluster.timeout:g} s; check with zmqraft info")
     return ClusterInfo(False, None, members)
 
 
@@ -340,21 +340,21 @@ def _member_states(change: MemberChange, leader_log: LogInfo, cluster: ClusterAd
     Returns as soon as enough members are known to be available, or after the timeout of ``cluster``.
     """
     peers = list(dict.fromkeys((*change.before, *change.after)))
-    answers = ask_peers(
-        [url for _, url in peers], cluster.secret, min(_PATIENCE_S, cluster.timeout_s), keys=cluster.keys
+    answers = query_peers(
+        [url for _, url in peers], cluster.secret, min(_PATIENCE_S, cluster.timeout), keys=cluster.keys
     )
     states = [_state(peer, answers[peer[1]], change, leader_log) for peer in peers]
-    silent = [peer for peer in peers if answers[peer[1]].error == NO_ANSWER]
+    silent = [peer for peer in peers if answers[peer[1]].error == NO_RESPONSE]
     matters = any(peer in change.added for peer in silent) or reason_against(change, states)
-    if not (silent and matters and cluster.timeout_s > _PATIENCE_S):
+    if not (silent and matters and cluster.timeout > _PATIENCE_S):
         return states
     answers.update(
-        ask_peers([url for _, url in silent], cluster.secret, cluster.timeout_s - _PATIENCE_S, keys=cluster.keys)
+        query_peers([url for _, url in silent], cluster.secret, cluster.timeout - _PATIENCE_S, keys=cluster.keys)
     )
     return [_state(peer, answers[peer[1]], change, leader_log) for peer in peers]
 
 
-def _state(peer: tuple[str, str], answer: PeerAnswer, change: MemberChange, leader_log: LogInfo) -> MemberState:
+def _state(peer: tuple[str, str], answer: PeerResponse, change: MemberChange, leader_log: LogInfo) -> MemberState:
     if answer.config is None or answer.log is None or peer not in change.added:
         return MemberState(*peer, answer.error)
     if answer.config.is_leader:

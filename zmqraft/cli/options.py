@@ -82,7 +82,7 @@ class ClusterAddress:
 
     urls: tuple[str, ...]
     secret: bytes = field(repr=False)
-    timeout_s: float
+    timeout: float
     keys: str | None = None
     config: tuple[str, str] | None = None
     #: The peers in this file.
@@ -122,7 +122,7 @@ def cluster_options(command: _Function) -> Callable[..., Any]:
     @_namespace_option
     @click.option(
         "--timeout",
-        "timeout_s",
+        "timeout",
         type=click.FloatRange(min=0.001),
         default=10.0,
         show_default=True,
@@ -140,7 +140,7 @@ def cluster_options(command: _Function) -> Callable[..., Any]:
         keys: str | None,
         config: str | None,
         namespace: str,
-        timeout_s: float,
+        timeout: float,
         timeout_ms: float | None,
         hosts: tuple[str, ...] = (),
         **arguments: Any,
@@ -153,7 +153,7 @@ def cluster_options(command: _Function) -> Callable[..., Any]:
         cluster = ClusterAddress(
             tuple(map(_parse_url, (*urls, *hosts))) or tuple(peer.url for peer in known) or (_URL_DEFAULT,),
             known_secret if secret is None else os.fsencode(secret),
-            timeout_s if timeout_ms is None else timeout_ms / 1000,
+            timeout if timeout_ms is None else timeout_ms / 1000,
             known_keys if keys is None else keys,
             None if config is None else (config, namespace),
             known,
@@ -167,8 +167,7 @@ def cluster_options(command: _Function) -> Callable[..., Any]:
                 reason = f"{error.problem}. Gave up after"
             message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
             raise RequestTimeoutError(
-                f"{reason} {cluster.timeout_s:g} s: {message}. To find out more, run zmqraft doctor with the same "
-                "options"
+                f"{reason} {cluster.timeout:g} s: {message}. To find out more, run zmqraft doctor with the same options"
             ) from error
 
     return with_cluster

@@ -51,11 +51,11 @@ def read(cluster: ClusterAddress, first_index: int, count: int | None, **how: An
     """
     writer = _Writer(**how)
     with _subscriber(cluster, first_index) as entries:
-        last_index = entries.request_log_info(deadline_s=cluster.timeout_s).last_applied
+        last_index = entries.request_log_info(timeout=cluster.timeout).last_applied
         if count is not None:
             last_index = min(last_index, first_index - 1 + count)
         while entries.last_index < last_index:
-            writer.write(entries.get(cluster.timeout_s))
+            writer.write(entries.get(cluster.timeout))
 
 
 @click.command()
@@ -66,7 +66,7 @@ def subscribe(cluster: ClusterAddress, first_index: int, count: int | None, **ho
     writer = _Writer(**how)
     with _subscriber(cluster, first_index) as entries:
         # Fail if no peer answers at the start. Later, the subscriber waits until the cluster is back.
-        entries.request_config(deadline_s=cluster.timeout_s)
+        entries.request_config(timeout=cluster.timeout)
         while count is None or entries.last_index < first_index - 1 + count:
             writer.write(entries.get())
             writer.output.flush()

@@ -219,7 +219,7 @@ async def _watching(cluster: ClusterAddress) -> AsyncIterator[AsyncIterator[dict
 
         async def find_members() -> dict[str, str]:
             nonlocal members
-            asking = [asyncio.ensure_future(client.request_config(deadline_s=_PATIENCE_S)) for client in clients]
+            asking = [asyncio.ensure_future(client.request_config(timeout=_PATIENCE_S)) for client in clients]
             for answer in asyncio.as_completed(asking):
                 with contextlib.suppress(RequestError):
                     info = await answer

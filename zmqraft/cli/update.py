@@ -64,7 +64,7 @@ def update(
     output = Output()
     lines = _lines(path, chomp) if data is None else iter([os.fsencode(data)])
     with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys) as client:
-        for used_id, index in _append(client, lines, cluster.timeout_s, in_flight, request_id):
+        for used_id, index in _append(client, lines, cluster.timeout, in_flight, request_id):
             if as_json:
                 output.json({"index": index, "requestId": used_id.hex()})
             else:
@@ -95,7 +95,7 @@ def _data_of_lines(source: BinaryIO, chomp: bool) -> Iterator[bytes]:
 
 
 def _append(
-    client: ZmqRaftClient, lines: Iterable[bytes], timeout_s: float, in_flight: int, request_id: bytes | None
+    client: ZmqRaftClient, lines: Iterable[bytes], timeout: float, in_flight: int, request_id: bytes | None
 ) -> Iterator[tuple[bytes, int]]:
     """Append the lines, and yield the request id and the index of each. Raise the first error in reading or appending.
 
@@ -108,7 +108,7 @@ def _append(
         try:
             for data in lines:
                 used_id = request_id or new_request_id()
-                pending.put((used_id, client.submit_update(data, request_id=used_id, deadline_s=timeout_s)))
+                pending.put((used_id, client.submit_update(data, request_id=used_id, timeout=timeout)))
         except Exception as error:
             pending.put(error)
         else:

@@ -35,7 +35,7 @@ class ClientOptions:
     #: Then each url needs the public key of its peer: ``host:port?key=...``.
     keys: Keys | str | Path | None = None
     #: The default deadline of all requests, in seconds. With None, they wait forever.
-    deadline_s: float | None = None
+    timeout: float | None = None
     #: If a peer owes a reply for this long, the client gives up on it. It looks for the leader, or connects again if it
     #: is the client of a single peer, and repeats all pending requests. After a fifth of this time, it starts to ask
     #: the other peers who leads, and it switches as soon as one of them names a new leader.
@@ -69,7 +69,7 @@ class ClientOptions:
             raise ConfigurationError(f"the secret must be bytes or text, not {type(self.secret).__name__}")
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
-        deadline_after(self.deadline_s, 0.0)
+        deadline_after(self.timeout, 0.0)
         for field in dataclasses.fields(self):
             name, value = field.name, getattr(self, field.name)
             if name.endswith("_ms") and not _is_time(value, at_least_0=name == "heartbeat_ms"):
@@ -88,7 +88,7 @@ class ClientKeywords(TypedDict, total=False):
 
     secret: Bytes | str
     keys: Keys | str | Path | None
-    deadline_s: float | None
+    timeout: float | None
     timeout_ms: float
     server_election_grace_delay_ms: float
     heartbeat_ms: float

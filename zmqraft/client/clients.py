@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
-from zmqraft.client.io.base import ClientBase, LeaderFollower, LogFollower, PeerFollower
+from zmqraft.client.io.base import ClientBase, ClusterClientBase, PeerSubBase, SubscriberBase
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
@@ -136,35 +136,33 @@ class BlockingClient(ClientBase):
         protocol: FramesProtocol,
         *values: Any,
         request_id: bytes | None = None,
-        deadline_s: float | None = None,
+        timeout: float | None = None,
     ) -> tuple[Any, ...]:
         """Send one message of `Protocols`, and return the values of the first reply, unconverted.
 
         ``values`` are the values after the secret. ``request_id`` is for the messages that have one: RequestUpdate and
         ConfigUpdate. With None, the client creates one. The message is sent again only over a new connection, and may
         arrive more than once then. Raises LocalProtocolError if the values do not fit the message, RequestTimeoutError
-        after ``deadline_s``, and ClosedError.
+        after ``timeout``, and ClosedError.
         """
         request = ProtocolRequest(protocol, self._secret, values, request_id)
-        return cast("tuple[Any, ...]", self._get(request, deadline_s))
+        return cast("tuple[Any, ...]", self._get(request, timeout))
 
-    def request_message(self, message_type: bytes, *frames: bytes, deadline_s: float | None = None) -> list[bytes]:
+    def request_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> list[bytes]:
         """Send a message of your own type to the state machine, and return the frames of the first reply.
 
         Types of one byte are reserved for the protocol. Pass a deadline, because a state machine does not have to
         answer. The message is sent again only over a new connection (after the leader was lost), and may arrive more
         than once then. Raises LocalProtocolError, RequestTimeoutError and ClosedError.
         """
-        return self._result(self.submit_message(message_type, *frames, deadline_s=deadline_s))
+        return self._result(self.submit_message(message_type, *frames, timeout=timeout))
 
-    def submit_message(
-        self, message_type: bytes, *frames: bytes, deadline_s: float | None = None
-    ) -> Future[list[bytes]]:
+    def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
         """Send a message like `request_message`, but return a future of the reply instead of waiting."""
-        return cast("Future[list[bytes]]", self._ask(MessageRequest(self._secret, message_type, frames), deadline_s))
+        return cast("Future[list[bytes]]", self._ask(MessageRequest(self._secret, message_type, frames), timeout))
 
-    def _get(self, request: Request, deadline_s: float | None) -> Any:
-        return self._result(self._ask(request, deadline_s))
+    def _get(self, request: Request, timeout: float | None) -> Any:
+        return self._result(self._ask(request, timeout))
 
     def _result(self, future: Future[_T]) -> _T:
         """Wait for a future, and cancel it if the wait is interrupted."""
@@ -189,37 +187,37 @@ class ZmqProtocolSocket(BlockingClient):
 class RaftRequests(BlockingClient):
     """The requests that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
-    def request_update(self, request_id: bytes | None, data: Bytes, *, deadline_s: float | None = None) -> int:
+    def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
         """Append ``data`` to the replicated log, wait until it is committed and applied, and return its index.
 
         ``request_id`` makes the update idempotent: if it is repeated with the same id within a few hours, by this
         client or another, it gets into the log only once, and the same index is returned. Create an id with
         `new_request_id`; with None, the client creates one.
 
-        Raises RequestTimeoutError after ``deadline_s``. The update may or may not be in the log then; repeat it with
+        Raises RequestTimeoutError after ``timeout``. The update may or may not be in the log then; repeat it with
         the same id. Raises RequestExpiredError if the id is too old or too far in the future, NotLeaderError if this
         is a client of a single peer that does not lead, LocalProtocolError if ``data`` is empty or too large, and
         ClosedError if the client is closed.
         """
-        return self._result(self.submit_update(data, request_id=request_id, deadline_s=deadline_s))
+        return self._result(self.submit_update(data, request_id=request_id, timeout=timeout))
 
     def submit_update(
-        self, data: Bytes, *, request_id: bytes | None = None, deadline_s: float | None = None
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
     ) -> Future[int]:
         """Send an update like `request_update`, but return a future of its index instead of waiting.
 
         Many updates can be in flight. They are sent in the order in which they were submitted, and sent again in that
         order if the leader is lost. If ``in_flight_max`` of them are in flight, this call waits for room, and raises
-        RequestTimeoutError after ``deadline_s``. An update whose future was cancelled may still get into the log.
+        RequestTimeoutError after ``timeout``. An update whose future was cancelled may still get into the log.
         """
-        return cast("Future[int]", run(self._submit(request_id, data, deadline_s)))
+        return cast("Future[int]", run(self._submit(request_id, data, timeout)))
 
     def request_updates(
         self,
         updates: Iterable[Bytes | tuple[bytes | None, Bytes]],
         in_flight: int = 1024,
         *,
-        deadline_s: float | None = None,
+        timeout: float | None = None,
     ) -> UpdatesStream:
         """Append all ``updates``, and return an iterator over their indexes, in the same order.
 
@@ -227,7 +225,7 @@ class RaftRequests(BlockingClient):
         the caller iterates, in the caller's thread, and keeps up to ``in_flight`` of them under way. So an endless
         generator is fine. But while a generator waits for its next item, no indexes are returned either; use
         `submit_update` in that case. If the leader is lost, the updates under way are sent again with the same ids,
-        in the same order. ``deadline_s`` applies to each update.
+        in the same order. ``timeout`` applies to each update.
 
         If an update fails for good, or ``updates`` raises, the iterator returns the indexes of all earlier updates and
         then raises the error; see `request_update`. It takes and sends nothing more. Later updates that had already
@@ -237,7 +235,7 @@ class RaftRequests(BlockingClient):
         This call itself raises ConfigurationError if ``in_flight`` is below 1 or the deadline is invalid, and
         ClosedError.
         """
-        return UpdatesStream(self._stream_updates(streams.Source(iter(updates)), in_flight, deadline_s))
+        return UpdatesStream(self._stream_updates(streams.Source(iter(updates)), in_flight, timeout))
 
     def request_entries(
         self,
@@ -246,7 +244,7 @@ class RaftRequests(BlockingClient):
         count: int | None = None,
         snapshot_offset: int | None = None,
         linearizable: bool = False,
-        deadline_s: float | None = None,
+        timeout: float | None = None,
     ) -> EntriesStream:
         """Read the entries after ``previous_index``, up to the one applied last when the request arrives.
 
@@ -256,13 +254,13 @@ class RaftRequests(BlockingClient):
         With ``linearizable``, the stream contains everything that was committed before this call, even if the leader
         has just been deposed. Reading the stream can raise NotSupportedError; see `read_index`.
 
-        ``deadline_s`` applies to the whole stream. This call raises LocalProtocolError and ClosedError. See
+        ``timeout`` applies to the whole stream. This call raises LocalProtocolError and ClosedError. See
         `EntriesStream` for the errors while reading.
         """
-        entries = self._stream_entries(previous_index, count, snapshot_offset, linearizable, deadline_s)
+        entries = self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout)
         return EntriesStream(entries)
 
-    def read_index(self, *, deadline_s: float | None = None) -> int:
+    def read_index(self, *, timeout: float | None = None) -> int:
         """Return an index for a linearizable read.
 
         State that includes all entries up to this index reflects everything that was committed before this call. The
@@ -272,33 +270,33 @@ class RaftRequests(BlockingClient):
         Raises NotSupportedError if the leader runs zmq-raft, NotLeaderError if this is a client of a single peer that
         does not lead, RequestTimeoutError and ClosedError.
         """
-        return cast(int, self._get(ReadIndexRequest(), deadline_s))
+        return cast(int, self._get(ReadIndexRequest(), timeout))
 
-    def submit_read_index(self, *, deadline_s: float | None = None) -> Future[int]:
+    def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
         """Return a future of a read index; see `read_index`. Reads that are under way together share rounds."""
-        return cast("Future[int]", self._ask(ReadIndexRequest(), deadline_s))
+        return cast("Future[int]", self._ask(ReadIndexRequest(), timeout))
 
-    def request_config(self, *, deadline_s: float | None = None) -> ClusterInfo:
+    def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
         """Return the leader and the members of the cluster. Raises RequestTimeoutError and ClosedError."""
-        return self._result(self.submit_config(deadline_s=deadline_s))
+        return self._result(self.submit_config(timeout=timeout))
 
-    def submit_config(self, *, deadline_s: float | None = None) -> Future[ClusterInfo]:
+    def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
         """Return a future of what `request_config` returns."""
-        return cast("Future[ClusterInfo]", self._ask(ClusterInfoRequest(self._secret), deadline_s))
+        return cast("Future[ClusterInfo]", self._ask(ClusterInfoRequest(self._secret), timeout))
 
-    def request_log_info(self, *, deadline_s: float | None = None) -> LogInfo:
+    def request_log_info(self, *, timeout: float | None = None) -> LogInfo:
         """Return the term, indexes and sizes of a peer's log. Raises RequestTimeoutError and ClosedError."""
-        return cast(LogInfo, self._get(LogInfoRequest(self._secret), deadline_s))
+        return cast(LogInfo, self._get(LogInfoRequest(self._secret), timeout))
 
-    def request_broadcast_url(self, *, deadline_s: float | None = None) -> str | None:
+    def request_broadcast_url(self, *, timeout: float | None = None) -> str | None:
         """Return the url at which the peer publishes entries while it leads, or None if it does not publish.
 
         Raises RequestTimeoutError (also if the peer's state machine does not answer) and ClosedError.
         """
-        return cast("str | None", self._get(BroadcastUrlRequest(self._secret), deadline_s))
+        return cast("str | None", self._get(BroadcastUrlRequest(self._secret), timeout))
 
     def request_config_update(
-        self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, deadline_s: float | None = None
+        self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
         """Change the members of the cluster to ``peers``, pairs of id and url.
 
@@ -309,22 +307,22 @@ class RaftRequests(BlockingClient):
         change is under way.
         """
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
-        return cast(int, self._get(request, deadline_s))
+        return cast(int, self._get(request, timeout))
 
-    def forget_consumer(self, name: str, *, deadline_s: float | None = None) -> None:
+    def forget_consumer(self, name: str, *, timeout: float | None = None) -> None:
         """Keep no entries for a consumer any more, because it will not run again. See `ZmqRaftSubscriber`."""
-        self._get(ConsumerRequest(self._secret, new_request_id(), name, None), deadline_s)
+        self._get(ConsumerRequest(self._secret, new_request_id(), name, None), timeout)
 
 
 class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
     """A client of a single peer. Requests that need the leader raise NotLeaderError if the peer does not lead."""
 
 
-class ZmqRaftClient(LeaderFollower, RaftRequests):
+class ZmqRaftClient(ClusterClientBase, RaftRequests):
     """A client of a cluster. It finds the leader, follows it when it changes, and repeats requests that got lost."""
 
 
-class ZmqRaftSubscriber(LogFollower, ZmqRaftClient):
+class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     """Follows the log of a cluster: an endless iterator over the entries after ``last_index``.
 
     It returns entries of all types in order, without gaps or duplicates, even if leaders or messages are lost. If the
@@ -341,13 +339,13 @@ class ZmqRaftSubscriber(LogFollower, ZmqRaftClient):
     - ``timeout`` (): nothing was published for ``broadcast_timeout_ms``, so the subscriber looks for the leader
     """
 
-    def get(self, timeout_s: float | None = None) -> LogEntry | SnapshotChunk:
-        """Return the next entry or chunk. Raises RequestTimeoutError after ``timeout_s``, and ClosedError."""
-        return self._reader.next_entry() or run(self._reader.entry(timeout_s))
+    def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
+        """Return the next entry or chunk. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        return self._reader.next_entry() or run(self._reader.entry(timeout))
 
-    def get_batch(self, timeout_s: float | None = None) -> EntryBatch | SnapshotChunk:
+    def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
         """Return the next entries that arrived together, or a chunk. You may mix calls of this and of `get`."""
-        return run(self._reader.batch(timeout_s))
+        return run(self._reader.batch(timeout))
 
     def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
         """Iterate over batches of entries, and chunks, until the subscriber is closed."""
@@ -360,7 +358,7 @@ class ZmqRaftSubscriber(LogFollower, ZmqRaftClient):
         return self._reader.next_entry() or next_item(self._unless_closed(self._reader.entry()))
 
 
-class ZmqRaftPeerSub(PeerFollower, ZmqRaftPeerClient):
+class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
     """What one peer publishes while it leads: an endless iterator over (term, last applied index, entries).
 
     Heartbeats are messages without entries. Messages get lost if the consumer is slow or the connection breaks. If the
@@ -371,9 +369,9 @@ class ZmqRaftPeerSub(PeerFollower, ZmqRaftPeerClient):
     entries). The event ``timeout`` says that nothing was published for 5 seconds.
     """
 
-    def get(self, timeout_s: float | None = None) -> Broadcast:
-        """Return the next message. Raises RequestTimeoutError after ``timeout_s``, and ClosedError."""
-        return run(self._queue.get(timeout_s))
+    def get(self, timeout: float | None = None) -> Broadcast:
+        """Return the next message. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        return run(self._queue.get(timeout))
 
     def __iter__(self) -> Iterator[Broadcast]:
         return self

@@ -53,7 +53,7 @@ class Progress:
         self.has_lost_data = False
         #: The newest reads that had arrived when a request was sent, and when one was sent that is answered by now; see
         #: `Raft.begin_read`.
-        self.read_sent = self.read_answered = 0
+        self.read_sent = self.read_acknowledged = 0
         #: When to stop sending to a peer that was removed from the cluster; infinity for a member.
         self.leaves_at = math.inf
 
@@ -71,7 +71,7 @@ class Progress:
 
     def maybe_update(self, count: int) -> bool:
         """Handle the success of the ``count`` oldest requests in flight. Return whether the match index has moved."""
-        _, last_index, commit_index, self.read_answered = self._answered(count)
+        _, last_index, commit_index, self.read_acknowledged = self._answered(count)
         self.commit_told = max(self.commit_told, min(commit_index, last_index))
         self.state = ProgressState.REPLICATE
         self.has_lost_data = False
@@ -119,7 +119,7 @@ class Progress:
         self.next = max(self.match, self.pending[0][0] if self.pending else 0) + 1
         self.pending.clear()
         self.state = ProgressState.PROBE
-        self.read_sent = self.read_answered
+        self.read_sent = self.read_acknowledged
 
     def maybe_decrease(self, conflict_index: int | None, count: int) -> bool:
         """Handle a refusal: move `next` back, at most to the entry after the match index.
@@ -136,7 +136,7 @@ class Progress:
         self.next = max(wanted, self.match + 1)
         if prev_index <= self.match:
             return False
-        self.read_sent = self.read_answered = read
+        self.read_sent = self.read_acknowledged = read
         return True
 
     def __repr__(self) -> str:

@@ -187,11 +187,11 @@ class Raft:
         # A leader has a majority at least until this time, so it need not check earlier.
         self._quorum_until = now
         #: How much longer than usual to wait for other peers, in seconds, because disks are slow.
-        self.patience = 0.0
+        self.disk_allowance = 0.0
         self._patient_until = math.inf
         #: Whether the last write took so long that the next one may cost a leader its followers.
         self.has_slow_disk = False
-        # When `held_up` last gave the others more time.
+        # When `note_stall` last gave the others more time.
         self._held_up_at = -math.inf
         #: Whether this candidate is still in the pre-vote, before it starts a new term.
         self.in_pre_vote = False
@@ -298,7 +298,7 @@ class Raft:
             self._timeout += self._vote_latency * self._random.uniform(1, 4)
 
     def _restart_election_timer(self, now: float) -> None:
-        self._election_at = now + self._timeout + self.patience
+        self._election_at = now + self._timeout + self.disk_allowance
 
     def _hears_leader(self, now: float) -> bool:
         """Whether this peer heard a leader within the minimum election timeout (end of section 6; thesis 4.2.3).
@@ -306,7 +306,7 @@ class Raft:
         A leader counts as heard while a majority answers it.
         """
         if self.is_leader:
-            since = now - self._timing.election_min - self.patience
+            since = now - self._timing.election_min - self.disk_allowance
             answering = {peer_id for peer_id, each in self.progress.items() if each.last_contact >= since}
             return is_quorum(answering | {self.id}, self.configuration.voters)
         return self.leader_id is not None and now - self.leader_heard_at < self._timing.election_min
@@ -433,7 +433,7 @@ class Raft:
     def tick(self, now: float) -> None:
         """Do what is due: start an election, or step down if no majority answers this leader (check quorum)."""
         if now >= self._patient_until:
-            self.patience, self._patient_until = 0.0, math.inf
+            self.disk_allowance, self._patient_until = 0.0, math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._renew_quorum(now):
                 logger.warning("%s: no majority answers; stepping down in term %d", self.id, self.current_term)
@@ -444,7 +444,7 @@ class Raft:
         elif self.role is not Role.LEARNER and now >= self._election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._refused_by:
                 # The others may be storing their votes.
-                self._give_time(2 * self.patience or self._timing.election_max, now)
+                self._give_time(2 * self.disk_allowance or self._timing.election_max, now)
             self._draw_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
@@ -471,7 +471,7 @@ class Raft:
             return "there was no leader"
         return f"no heartbeat from {self.leader_id} for {(now - self.leader_heard_at) * 1000:.0f} ms"
 
-    def held_up(self, now: float) -> None:
+    def note_stall(self, now: float) -> None:
         """Note that this peer could not act in time, perhaps because the whole machine was busy.
 
         The others may have spoken without being heard yet, or had nothing to answer. So they get another election
@@ -495,9 +495,9 @@ class Raft:
                 self._restart_election_timer(now)
 
     def _give_time(self, seconds: float, now: float) -> None:
-        if seconds >= self.patience / 2:
+        if seconds >= self.disk_allowance / 2:
             self._patient_until = now + _PATIENT_S
-        self.patience = min(max(seconds, self.patience), _PATIENCE_TIMEOUTS * self._timing.election_max)
+        self.disk_allowance = min(max(seconds, self.disk_allowance), _PATIENCE_TIMEOUTS * self._timing.election_max)
 
     def heard_at(self, now: float) -> float:
         """Return when a leader last heard from a majority, or any other peer from a leader. -inf if it never has."""
@@ -519,7 +519,7 @@ class Raft:
         is enough to compute it anew when the time has come.
         """
         heard_at = max(self._quorum_heard_at(now), self._held_up_at)
-        self._quorum_until = heard_at + self._timing.election_max + self.patience
+        self._quorum_until = heard_at + self._timing.election_max + self.disk_allowance
         return self._quorum_until
 
     def next_deadline(self, now: float) -> float:
@@ -1075,7 +1075,7 @@ class Raft:
 
     def confirmed_read(self) -> int:
         """Return the number up to which reads are confirmed, or 0."""
-        answered = {peer_id: progress.read_answered for peer_id, progress in self.progress.items()}
+        answered = {peer_id: progress.read_acknowledged for peer_id, progress in self.progress.items()}
         return committed_index(answered | {self.id: self._newest_read}, self.configuration.voters)
 
     # --- commitment -------------------------------------------------------------------------------------------------

@@ -62,21 +62,21 @@ def merged(changes: Mapping[str, Changes]) -> list[tuple[float, str, str]]:
     for peer_id, own in changes.items():
         was_leader = False
         for leader_id, term, seconds, reason in own:
-            is_own = leader_id == peer_id
+            is_extended = leader_id == peer_id
             if leader_id is not None:
-                change = (not is_own, seconds, f"{leader_id} leads in term {term}", reason)
+                change = (not is_extended, seconds, f"{leader_id} leads in term {term}", reason)
                 found[term, True] = min(change, found.get((term, True), change))
             elif was_leader:
                 found[term, False] = (False, seconds, f"{peer_id} has stopped leading", reason)
-            was_leader = is_own
+            was_leader = is_extended
     return sorted((change[1:] for change in found.values()), reverse=True)[:_CHANGES_MAX]
 
 
 async def _ask(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
     # Peers of zmq-raft answer only the second question.
-    asking = asyncio.ensure_future(client.request(Protocols.PEER_STATUS, deadline_s=_PATIENCE))
+    asking = asyncio.ensure_future(client.request(Protocols.PEER_STATUS, timeout=_PATIENCE))
     try:
-        info = await client.request_log_info(deadline_s=_PATIENCE)
+        info = await client.request_log_info(timeout=_PATIENCE)
         with contextlib.suppress(RequestTimeoutError):
             return {"id": peer_id, "status": (await asking)[0]}
     except RequestTimeoutError:
@@ -103,6 +103,6 @@ async def _ask(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
 async def web_url(client: ZmqRaftPeerClient) -> str | None:
     """Return the url of a member's web monitor, or None if it does not tell one."""
     try:
-        return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL, deadline_s=_PATIENCE))[0])
+        return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=_PATIENCE))[0])
     except RequestError:
         return None

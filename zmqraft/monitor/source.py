@@ -127,7 +127,7 @@ class Source:
             raise ClosedError("the peer is not running")
         if node.is_member and (url := (node.peers | self.local_urls).get(node.replica.id)) is not None:
             with contextlib.closing(node.runner.connect(url, node.secret)) as client:
-                frames = client.submit_message(PEER_STATUS, deadline_s=IdleTimeout(_PATIENCE)).result()
+                frames = client.submit_message(PEER_STATUS, timeout=IdleTimeout(_PATIENCE)).result()
             status: dict[str, Any] = Protocols.PEER_STATUS.decode_response(frames)[0]
             return status
         return {"state": "Observer", "id": node.replica.id, "leaderId": None, "lastApplied": node.replica.index}
@@ -170,7 +170,7 @@ class Source:
         if not link.is_admitted:
             return "the peer has started without data, and may not vote yet; see zmqraft doctor"
         try:
-            link.read_index(deadline_s=_PATIENCE).result(_PATIENCE)
+            link.read_index(timeout=_PATIENCE).result(_PATIENCE)
         except NotSupportedError:
             pass  # a leader of zmq-raft cannot tell whether this peer has caught up
         except (RequestTimeoutError, FutureTimeoutError):

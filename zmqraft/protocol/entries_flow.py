@@ -46,10 +46,10 @@ EntriesItem: TypeAlias = "EntryBatch | SnapshotChunk"
 Position: TypeAlias = "tuple[int, int | None, int | None]"
 
 
-def encode_position(secret: bytes, position: Position, *, is_ours: bool) -> list[bytes]:
-    """Return a request, or an acknowledgement. A peer that ``is_ours`` may send packed entries."""
+def encode_position(secret: bytes, position: Position, *, is_zmqraft: bool) -> list[bytes]:
+    """Return a request, or an acknowledgement. A peer that ``is_zmqraft`` may send packed entries."""
     index, count, offset = position
-    if is_ours:
+    if is_zmqraft:
         return Protocols.REQUEST_PACKED_ENTRIES.encode_request(REQUEST_ENTRIES, secret, index, count, offset or 0, True)
     return Protocols.REQUEST_ENTRIES.encode_request(REQUEST_ENTRIES, secret, index, count, offset)
 
@@ -176,11 +176,11 @@ class EntriesFlow:
         self._snapshot_offset = None
         if self.count is not None:
             self.count -= len(new)
-        is_short = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
+        on_fast_path = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
         finished = status == ENTRIES_LAST or self.count == 0
         self._more_follow = not finished
         self._owed = False
-        if is_short:
+        if on_fast_path:
             return Received(new, restart=True)
         return Received(new, None if finished else (self.previous_index, self.count, None), finished)
 

@@ -261,9 +261,9 @@ class Protocols:
     )
     #: Our own: InstallSnapshot whose bytes are ``context_size`` bytes of context and then the state machine's data.
     #: ``removed`` are the ids of all peers that were ever removed.
-    OWN_INSTALL_SNAPSHOT: Final = FramesProtocol(
+    EXTENDED_INSTALL_SNAPSHOT: Final = FramesProtocol(
         "OwnInstallSnapshot",
-        constants.OWN_INSTALL_SNAPSHOT,
+        constants.EXTENDED_INSTALL_SNAPSHOT,
         "leader_id:string term:uint last_included_index:uint last_included_term:uint byte_offset:uint total_size:uint"
         " chunk:bytes context_size:uint removed:string*",
         "term:uint byte_offset:uint?",

@@ -60,14 +60,14 @@ class ClientBase(Caller, ABC):
         *,
         secret: bytes | str | None = None,
         keys: str | Path | None = None,
-        deadline_s: float | None = DEADLINE_S,
+        timeout: float | None = DEADLINE_S,
     ) -> None:
         """``peers`` maps ids to ``host:port``, or has only the addresses, of one peer or more.
 
-        ``keys`` and ``secret`` are those of `Peer`, but this program needs a key file of its own. ``deadline_s`` limits
+        ``keys`` and ``secret`` are those of `Peer`, but this program needs a key file of its own. ``timeout`` limits
         each call, in seconds. Raises ConfigurationError.
         """
-        super().__init__(deadline_s)
+        super().__init__(timeout)
         self._options = ClientOptions(secret=checked_secret(secret, keys), keys=keys)
         self._peers = dict(peers) if isinstance(peers, Mapping) else {}
         self._addresses = [peers] if isinstance(peers, str) else [*(self._peers.values() or peers)]
@@ -82,14 +82,14 @@ class ClientBase(Caller, ABC):
         """Create the client of the log."""
 
     @abstractmethod
-    async def _request(self, url: str | None, name: str, *arguments: Any, deadline_s: float | None) -> Any:
+    async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
         """Call a method of the client of the log, or of one of a single peer if there is a url."""
 
     def options(
         self,
         *,
         object: str | None = None,
-        deadline_s: float | None = None,
+        timeout: float | None = None,
         request_id: bytes | None = None,
         tracer: Tracer | None = None,
     ) -> Self:
@@ -97,7 +97,7 @@ class ClientBase(Caller, ABC):
 
         ``object`` is the name of the object to call, if the peers use another one than that of the class.
         """
-        other = super().options(deadline_s=deadline_s, request_id=request_id, tracer=tracer)
+        other = super().options(timeout=timeout, request_id=request_id, tracer=tracer)
         other._object = object or self._object
         return other
 
@@ -146,7 +146,7 @@ class ClientBase(Caller, ABC):
                 result = await self._ask(command, [0, "call", request_id, data], left)
             if result is None:
                 # The leader says whether it refuses the entry.
-                index = await self._request(None, "request_update", request_id, data, deadline_s=left())
+                index = await self._request(None, "request_update", request_id, data, timeout=left())
                 result = await self._ask(command, [index, "result", request_id], left)
         except (RequestTimeoutError, ReplicaFailedError) as error:
             raise OutcomeUnknownError(request_id) from error
@@ -163,7 +163,7 @@ class ClientBase(Caller, ABC):
         name = self._name_of(query)
         arguments = encode_arguments(self._codec_of(query.owner), name, given)
         with self._explaining(query.owner):
-            index = await self._request(None, "read_index", deadline_s=left())
+            index = await self._request(None, "read_index", timeout=left())
             result = await self._ask(query, [index, "query", name, arguments], left)
         return decode_result(self._codec_of(query.owner), query.owner, result)
 
@@ -186,14 +186,14 @@ class ClientBase(Caller, ABC):
             is_last = left_s is not None and left_s <= patience_s
             try:
                 wait_s = left_s if is_last else IdleTimeout(patience_s, left_s)
-                (answer,) = await self._request(url, "request_message", *message, deadline_s=wait_s)
+                (answer,) = await self._request(url, "request_message", *message, timeout=wait_s)
                 if answer:
                     break
                 refused_by.add(url)
             except RequestTimeoutError:
                 if is_last:
                     raise
-            info = await self._request(None, "request_config", deadline_s=left())
+            info = await self._request(None, "request_config", timeout=left())
             members = urls_with_keys(info.peers, self._peers)
             urls = [None, *(each for peer_id, each in members.items() if peer_id != info.leader_id)]
             if refused_by >= {*urls}:
@@ -212,8 +212,8 @@ class ClientBase(Caller, ABC):
 
     def _countdown(self) -> Callable[[], float | None]:
         """Return a function that returns the time left until the deadline."""
-        began, deadline_s = time.monotonic(), self._deadline_s
-        return lambda: None if deadline_s is None else max(0.001, began + deadline_s - time.monotonic())
+        began, timeout = time.monotonic(), self._timeout
+        return lambda: None if timeout is None else max(0.001, began + timeout - time.monotonic())
 
 
 class Client(ClientBase):
@@ -242,11 +242,11 @@ class Client(ClientBase):
         """
         return cast(_R, run(self._query(query, args, kwargs)))
 
-    async def _request(self, url: str | None, name: str, *arguments: Any, deadline_s: float | None) -> Any:
+    async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
         if url is None:
-            return getattr(self._client, name)(*arguments, deadline_s=deadline_s)
+            return getattr(self._client, name)(*arguments, timeout=timeout)
         with ZmqRaftPeerClient(url, self._options) as client:
-            return getattr(client, name)(*arguments, deadline_s=deadline_s)
+            return getattr(client, name)(*arguments, timeout=timeout)
 
     def close(self) -> None:
         """Close the connections. May be called twice."""

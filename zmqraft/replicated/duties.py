@@ -144,7 +144,7 @@ class Duties:
             await self._introduce(now)
         if self._observed_index and node.raft.leader_id is not None:
             with contextlib.suppress(NotSupportedError):
-                if await node.runner.result(node.raft.read_index(deadline_s=_WRITE_DEADLINE)) < self._observed_index:
+                if await node.runner.result(node.raft.read_index(timeout=_WRITE_DEADLINE)) < self._observed_index:
                     node.forget_history()
                     return
             self._observed_index = 0
@@ -182,7 +182,7 @@ class Duties:
         """Tell the other programs what this one knows. Then the leader tells the time, and the peer can serve."""
         node = self._node
         # After this, everything that was committed before the start is applied.
-        await node.runner.result(node.raft.read_index(deadline_s=_PATIENCE))
+        await node.runner.result(node.raft.read_index(timeout=_PATIENCE))
         node.live_from = node.replica.index
         await self._write("hello", id=node.replica.id, schema=node.replica.schema, members=[*node.peers])
         if self._introduce_at > -math.inf:
@@ -230,7 +230,7 @@ class Duties:
         node = self._node
         data = encode_call(node.replica.codec, name, time_us, arguments, {})
         request_id = node.runner.new_request_id()
-        await node.runner.result(node.raft.update(data, request_id=request_id, deadline_s=_WRITE_DEADLINE))
+        await node.runner.result(node.raft.update(data, request_id=request_id, timeout=_WRITE_DEADLINE))
 
     def _leader_time_us(self) -> int:
         clock, now = self._node.clock, self._node.now()
@@ -310,7 +310,7 @@ class Duties:
         with contextlib.ExitStack() as stack:
             for peer_id, url in urls.items():
                 client = stack.enter_context(contextlib.closing(node.runner.connect(url, node.secret)))
-                probes[peer_id] = client.submit_config(deadline_s=_PROBE_TIMEOUT)
+                probes[peer_id] = client.submit_config(timeout=_PROBE_TIMEOUT)
             while not (node.is_closed or abort() or all(probe.done() for probe in probes.values())):
                 await node.wake.wait(node.now() + _SLEEP_MAX)
             return [peer_id for peer_id, probe in probes.items() if not probe.done() or probe.exception()]

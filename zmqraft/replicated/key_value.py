@@ -100,14 +100,14 @@ class KeyValue(Replicated):
     # --- changing -----------------------------------------------------------------------------------------------------
 
     @command
-    def put(self, key: str, value: Any, *, ttl_s: float | None = None, revision: int | None = None) -> int:
-        """Set a value, and return its revision. It expires after ``ttl_s`` seconds, unless it is set again.
+    def put(self, key: str, value: Any, *, ttl: float | None = None, revision: int | None = None) -> int:
+        """Set a value, and return its revision. It expires after ``ttl`` seconds, unless it is set again.
 
         Returns 0 and changes nothing if the key has another revision than ``revision``.
         """
         if value is None:
             raise ValueError(f"a value cannot be None; use delete({key!r})")
-        return self._change({key: value}, ttl_s, {} if revision is None else {key: revision})
+        return self._change({key: value}, ttl, {} if revision is None else {key: revision})
 
     @command
     def delete(self, key: str, *, revision: int | None = None) -> int:
@@ -118,18 +118,18 @@ class KeyValue(Replicated):
 
     @command
     def update(
-        self, values: dict[str, Any], *, ttl_s: float | None = None, revisions: Mapping[str, int] | None = None
+        self, values: dict[str, Any], *, ttl: float | None = None, revisions: Mapping[str, int] | None = None
     ) -> int:
         """Set several values in one step, and delete the keys whose value is None. Return the revision.
 
         Returns 0 and changes nothing if a key has another revision than the one in ``revisions``.
         """
-        return self._change(values, ttl_s, revisions or {})
+        return self._change(values, ttl, revisions or {})
 
-    def _change(self, values: dict[str, Any], ttl_s: float | None, revisions: Mapping[str, int]) -> int:
+    def _change(self, values: dict[str, Any], ttl: float | None, revisions: Mapping[str, int]) -> int:
         if any(self.get_with_revision(key)[1] != revision for key, revision in revisions.items()):
             return 0
-        end = None if ttl_s is None else self.now + timedelta(seconds=ttl_s)
+        end = None if ttl is None else self.now + timedelta(seconds=ttl)
         for key in values:
             if type(key) is not str:
                 raise TypeError(f"a key is text, not {key!r}")
@@ -149,14 +149,14 @@ class KeyValue(Replicated):
         return self.log_index
 
     @command
-    def renew(self, key: str, *, ttl_s: float, revision: int) -> bool:
-        """Let a key expire ``ttl_s`` seconds from now. This is not a change, so it has no revision.
+    def renew(self, key: str, *, ttl: float, revision: int) -> bool:
+        """Let a key expire ``ttl`` seconds from now. This is not a change, so it has no revision.
 
         Returns False and changes nothing if the key has another revision than ``revision``.
         """
         if key not in self._values or self.get_with_revision(key)[1] != revision:
             return False
-        self._set_end([key], self.now + timedelta(seconds=ttl_s))
+        self._set_end([key], self.now + timedelta(seconds=ttl))
         return True
 
     def _set_end(self, keys: list[str], end: datetime | None) -> None:
@@ -188,31 +188,31 @@ class KeyValue(Replicated):
     # --- keeping a value ----------------------------------------------------------------------------------------------
 
     @overload
-    def keep(self, peer: _Peer, key: str, value: Any, *, ttl_s: float = 10.0) -> AbstractContextManager[None]: ...
+    def keep(self, peer: _Peer, key: str, value: Any, *, ttl: float = 10.0) -> AbstractContextManager[None]: ...
     @overload
     def keep(
-        self, peer: _AsyncPeer, key: str, value: Any, *, ttl_s: float = 10.0
+        self, peer: _AsyncPeer, key: str, value: Any, *, ttl: float = 10.0
     ) -> AbstractAsyncContextManager[None]: ...
-    def keep(self, peer: Any, key: str, value: Any, *, ttl_s: float = 10.0) -> Any:
+    def keep(self, peer: Any, key: str, value: Any, *, ttl: float = 10.0) -> Any:
         """Set a value until the end of a block: ``with store.keep(peer, "services/api/1", url):``.
 
-        If the program dies, or loses its connection, the value expires after ``ttl_s`` seconds. When the connection is
+        If the program dies, or loses its connection, the value expires after ``ttl`` seconds. When the connection is
         back, it is set again.
         """
-        return (self._keep_async if hasattr(peer, "__aenter__") else self._keep)(peer, key, value, ttl_s)
+        return (self._keep_async if hasattr(peer, "__aenter__") else self._keep)(peer, key, value, ttl)
 
     @contextlib.contextmanager
-    def _keep(self, peer: Any, key: str, value: Any, ttl_s: float) -> Iterator[None]:
-        revision = peer.apply(self.put, key, value, ttl_s=ttl_s)
-        calls = peer.options(deadline_s=ttl_s / 3)
+    def _keep(self, peer: Any, key: str, value: Any, ttl: float) -> Iterator[None]:
+        revision = peer.apply(self.put, key, value, ttl=ttl)
+        calls = peer.options(timeout=ttl / 3)
         ended = threading.Event()
 
         def renew() -> None:
             nonlocal revision
-            while not ended.wait(ttl_s / 3):
+            while not ended.wait(ttl / 3):
                 with contextlib.suppress(RequestError, CommandError):
-                    if not calls.apply(self.renew, key, ttl_s=ttl_s, revision=revision):
-                        revision = calls.apply(self.put, key, value, ttl_s=ttl_s)
+                    if not calls.apply(self.renew, key, ttl=ttl, revision=revision):
+                        revision = calls.apply(self.put, key, value, ttl=ttl)
 
         renewing = threading.Thread(target=renew, daemon=True)
         renewing.start()
@@ -226,17 +226,17 @@ class KeyValue(Replicated):
                 calls.apply(self.delete, key, revision=revision)
 
     @contextlib.asynccontextmanager
-    async def _keep_async(self, peer: Any, key: str, value: Any, ttl_s: float) -> AsyncIterator[None]:
-        revision = await peer.apply(self.put, key, value, ttl_s=ttl_s)
-        calls = peer.options(deadline_s=ttl_s / 3)
+    async def _keep_async(self, peer: Any, key: str, value: Any, ttl: float) -> AsyncIterator[None]:
+        revision = await peer.apply(self.put, key, value, ttl=ttl)
+        calls = peer.options(timeout=ttl / 3)
 
         async def renew() -> None:
             nonlocal revision
             while True:
-                await asyncio.sleep(ttl_s / 3)
+                await asyncio.sleep(ttl / 3)
                 with contextlib.suppress(RequestError, CommandError):
-                    if not await calls.apply(self.renew, key, ttl_s=ttl_s, revision=revision):
-                        revision = await calls.apply(self.put, key, value, ttl_s=ttl_s)
+                    if not await calls.apply(self.renew, key, ttl=ttl, revision=revision):
+                        revision = await calls.apply(self.put, key, value, ttl=ttl)
 
         renewing = asyncio.create_task(renew())
         try:

@@ -35,26 +35,26 @@ class LockTable(Replicated):
         self.swept_index = 0
 
     @command
-    def acquire(self, name: str, lease_s: float, ended: int = 0) -> int | None:
+    def acquire(self, name: str, ttl: float, ended: int = 0) -> int | None:
         """Return a fencing token, or None if the lock is held.
 
         ``ended`` is the index of the last renewal if the caller has seen the lease end.
         """
-        if not 0 < lease_s < math.inf:
-            raise ValueError(f"lease_s must be a positive number of seconds, not {lease_s!r}")
+        if not 0 < ttl < math.inf:
+            raise ValueError(f"ttl must be a positive number of seconds, not {ttl!r}")
         if name in self.held and self.held[name][1] != ended:
             return None
-        self.held[name] = (self.log_index, self.log_index, lease_s)
+        self.held[name] = (self.log_index, self.log_index, ttl)
         if self.sweep_at is None:
             self.sweep_at = self.now + _SWEEP_INTERVAL
         return self.log_index
 
     @command
-    def renew(self, name: str, token: int, lease_s: float) -> bool:
+    def renew(self, name: str, token: int, ttl: float) -> bool:
         """Return whether the lock was still held with this token."""
         if name not in self.held or self.held[name][0] != token:
             return False
-        self.held[name] = (token, self.log_index, lease_s)
+        self.held[name] = (token, self.log_index, ttl)
         return True
 
     @command
@@ -70,8 +70,8 @@ class LockTable(Replicated):
     def expire(self) -> None:
         """Remove the locks that were not renewed since the last time, unless they have an even longer lease."""
         interval_s = _SWEEP_INTERVAL.total_seconds()
-        for name, (_, renewed_index, lease_s) in [*self.held.items()]:
-            if renewed_index < self.swept_index and lease_s < interval_s / 2:
+        for name, (_, renewed_index, ttl) in [*self.held.items()]:
+            if renewed_index < self.swept_index and ttl < interval_s / 2:
                 del self.held[name]
         self.swept_index = self.log_index
         self.sweep_at = self.now + _SWEEP_INTERVAL if self.held else None
@@ -107,6 +107,6 @@ class Lease:
             raise LeaseLostError(f"the lease of the lock {self.name!r} has ended, so another program may hold it")
 
 
-def end_of(began: float, lease_s: float) -> float:
+def end_of(began: float, ttl: float) -> float:
     """Return until when a lease surely lasts, if it was requested at ``began`` or later."""
-    return began + lease_s / _CLOCK_RATE_MAX
+    return began + ttl / _CLOCK_RATE_MAX

@@ -81,8 +81,8 @@ class Link(Protocol):
     def close(self) -> None: ...
     def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None: ...
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None: ...
-    def update(self, data: bytes, *, request_id: bytes | None, deadline_s: float | None) -> Future[Any]: ...
-    def read_index(self, *, deadline_s: float | None) -> Future[int]: ...
+    def update(self, data: bytes, *, request_id: bytes | None, timeout: float | None) -> Future[Any]: ...
+    def read_index(self, *, timeout: float | None) -> Future[int]: ...
     def compact(self, *, force: bool) -> Future[int]: ...
     def transfer_leadership(self) -> Future[None]: ...
 
@@ -426,7 +426,7 @@ class Node:
         """Return what a command of ``cls`` has returned, or raise its exception."""
         return decode_result(self.replica.codec, cls, result)
 
-    def submit(self, data: bytes, request_id: bytes, deadline_s: float | None, future: AnyFuture) -> None:
+    def submit(self, data: bytes, request_id: bytes, timeout: float | None, future: AnyFuture) -> None:
         """Write an entry to the log. ``future`` gets its encoded result as soon as it is applied here.
 
         This blocks while thousands of entries are under way.
@@ -437,24 +437,24 @@ class Node:
             return
         with self._lock:
             self._waiting.setdefault(request_id, []).append(future)
-        if not self._proposals.add(data, request_id, deadline_s, future):
-            self._send(data, request_id, deadline_s, future)
+        if not self._proposals.add(data, request_id, timeout, future):
+            self._send(data, request_id, timeout, future)
         elif self.is_closed:
             # `_ended` may not have seen this call.
             self._forget(request_id, future)
             self._fail(future, self._closed_error())
 
-    def send(self, data: bytes, request_id: bytes, deadline_s: float | None, future: AnyFuture) -> None:
+    def send(self, data: bytes, request_id: bytes, timeout: float | None, future: AnyFuture) -> None:
         """Send an entry of `submit` through a client. If that is impossible, ``future`` gets the exception."""
         try:
-            self._send(data, request_id, deadline_s, future)
+            self._send(data, request_id, timeout, future)
         except Exception as error:
             self._fail(future, error)
 
-    def _send(self, data: bytes, request_id: bytes, deadline_s: float | None, future: AnyFuture) -> None:
-        self._sent[future] = (request_id, math.inf if deadline_s is None else self.now() + deadline_s)
+    def _send(self, data: bytes, request_id: bytes, timeout: float | None, future: AnyFuture) -> None:
+        self._sent[future] = (request_id, math.inf if timeout is None else self.now() + timeout)
         try:
-            committing = self.raft.update(data, request_id=request_id, deadline_s=deadline_s)
+            committing = self.raft.update(data, request_id=request_id, timeout=timeout)
         except BaseException:
             self._sent.pop(future, None)
             self._forget(request_id, future)

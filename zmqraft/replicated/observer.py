@@ -93,18 +93,18 @@ class Observation:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def update(self, data: bytes, *, request_id: bytes | None, deadline_s: float | None) -> Future[Any]:
-        return self._applied(self._client.submit_update(data, request_id=request_id, deadline_s=deadline_s), deadline_s)
+    def update(self, data: bytes, *, request_id: bytes | None, timeout: float | None) -> Future[Any]:
+        return self._applied(self._client.submit_update(data, request_id=request_id, timeout=timeout), timeout)
 
-    def read_index(self, *, deadline_s: float | None) -> Future[int]:
-        return self._applied(self._client.submit_read_index(deadline_s=deadline_s), deadline_s)
+    def read_index(self, *, timeout: float | None) -> Future[int]:
+        return self._applied(self._client.submit_read_index(timeout=timeout), timeout)
 
-    def _applied(self, request: Future[int], deadline_s: float | None) -> Future[int]:
+    def _applied(self, request: Future[int], timeout: float | None) -> Future[int]:
         """Return a future that finishes when the entry at the index that a request returns is applied here."""
         future: Future[int] = Future()
         # Otherwise, asyncio could cancel it, and then it would accept no result.
         future.set_running_or_notify_cancel()
-        deadline = math.inf if deadline_s is None else self._node.now() + deadline_s
+        deadline = math.inf if timeout is None else self._node.now() + timeout
 
         def answered(_: Future[int]) -> None:
             if (error := request.exception()) is not None:
@@ -205,11 +205,11 @@ class Observation:
         if entries.first_index > index:
             return self._node.has_same_log(entries, history)
         # The peer is behind. What was applied here is committed, so the leader must have it.
-        leader_index = await self._node.runner.result(self._client.submit_read_index(deadline_s=_PATIENCE))
+        leader_index = await self._node.runner.result(self._client.submit_read_index(timeout=_PATIENCE))
         return leader_index >= index
 
     async def _learn_members(self, client: Connection) -> None:
-        info = await self._node.runner.result(client.submit_config(deadline_s=_PATIENCE))
+        info = await self._node.runner.result(client.submit_config(timeout=_PATIENCE))
         self._members = urls_with_keys(info.peers, self._node.peers)
         known = self._cluster or info
         if known.cluster_id in (None, info.cluster_id):

@@ -71,16 +71,16 @@ def traced(calls: _T, tracer: Tracer, name: str) -> Iterator[_T]:
 class Caller:
     """Options for calls, which peers and clients have."""
 
-    def __init__(self, deadline_s: float | None) -> None:
-        deadline_after(deadline_s, 0.0)  # raises an error if it is wrong
-        self._deadline_s = deadline_s
+    def __init__(self, timeout: float | None) -> None:
+        deadline_after(timeout, 0.0)  # raises an error if it is wrong
+        self._timeout = timeout
         self._request_id: bytes | None = None
         self._tracer: Tracer | None = None
 
     def options(
-        self, *, deadline_s: float | None = None, request_id: bytes | None = None, tracer: Tracer | None = None
+        self, *, timeout: float | None = None, request_id: bytes | None = None, tracer: Tracer | None = None
     ) -> Self:
-        """Return the same peer with other options for its calls: ``peer.options(deadline_s=3).apply(...)``.
+        """Return the same peer with other options for its calls: ``peer.options(timeout=3).apply(...)``.
 
         If you repeat a command with the same ``request_id`` (see `new_request_id`), it takes effect only once, even
         after a restart. With a ``tracer`` of OpenTelemetry, each call of `apply` is a span. Raises ValueError if an
@@ -88,9 +88,9 @@ class Caller:
         """
         if request_id is not None and (type(request_id), len(request_id)) != (bytes, REQUEST_ID_SIZE):
             raise ValueError(f"not a request id: {shown(request_id)}; create one with new_request_id()")
-        deadline_after(deadline_s, 0.0)
+        deadline_after(timeout, 0.0)
         other = copy.copy(self)
-        other._deadline_s = self._deadline_s if deadline_s is None else deadline_s
+        other._timeout = self._timeout if timeout is None else timeout
         other._request_id = request_id
         other._tracer = tracer or self._tracer
         return other
@@ -161,20 +161,21 @@ class PeerBase(Caller, ABC):
         peers: Mapping[str, str],
         objects: Replicated | Iterable[Replicated] | Mapping[str, Replicated],
         *,
-        data: str | Path,
+        data_dir: str | Path,
         secret: bytes | str | None = None,
         keys: str | Path | None = None,
         bind: str | None = None,
         pub: str | None = None,
         plain: Mapping[str, str] | None = None,
         wait: bool = True,
-        deadline_s: float | None = DEADLINE_S,
+        timeout: float | None = DEADLINE_S,
     ) -> None:
         """``me`` is the id of this peer, and ``peers`` maps the id of every peer to its ``host:port``.
 
         ``objects`` is one object, several, or a dict of objects by name. The peer keeps its data in a subdirectory of
-        ``data`` with its id as the name. A new peer that is not in ``peers`` yet needs ``bind``, its own ``host:port``.
-        At another one, ``pub``, the peer sends the log to subscribers (see `zmqraft.client.ZmqRaftSubscriber`).
+        ``data_dir`` with its id as the name. A new peer that is not in ``peers`` yet needs ``bind``, its own
+        ``host:port``. At another one, ``pub``, the peer sends the log to subscribers (see
+        `zmqraft.client.ZmqRaftSubscriber`).
 
         ``keys`` is the path of this program's key file, which encrypts all connections and admits only programs with a
         key. Then each address in ``peers`` ends with the public key of the peer: ``host:port?key=...``. See ``zmqraft
@@ -182,22 +183,22 @@ class PeerBase(Caller, ABC):
         of the cluster need the same ``secret``, which keeps clusters apart but protects nothing.
 
         With ``wait=False``, the ``with`` block is entered before the peer can serve; see `ready`. Then calls wait
-        instead. ``deadline_s`` limits each call, in seconds.
+        instead. ``timeout`` limits each call, in seconds.
 
         Raises ConfigurationError, TypeError or ValueError.
         """
         self._runner = self._runner_type()
         secret = self._protect(secret, keys)
-        connect = embedded(me, peers, data, secret, self._runner.keys, bind, pub, plain)
-        self._begin(Node(me, peers, objects, self._runner, secret=secret, connect=connect), wait, deadline_s)
+        connect = embedded(me, peers, data_dir, secret, self._runner.keys, bind, pub, plain)
+        self._begin(Node(me, peers, objects, self._runner, secret=secret, connect=connect), wait, timeout)
 
     def _protect(self, secret: bytes | str | None, keys: str | Path | None) -> bytes | str:
         """Use the keys for all connections. Return the secret."""
         self._runner.keys = None if keys is None else Keys(keys)
         return checked_secret(secret, keys)
 
-    def _begin(self, node: Node, wait: bool, deadline_s: float | None) -> None:
-        Caller.__init__(self, deadline_s)
+    def _begin(self, node: Node, wait: bool, timeout: float | None) -> None:
+        Caller.__init__(self, timeout)
         self._node = node
         self._wait = wait
 
@@ -233,7 +234,7 @@ class PeerBase(Caller, ABC):
         """Write an entry to the log, and return its encoded result."""
 
     @abstractmethod
-    async def _result(self, future: Future[_T], timeout_s: float | None = None) -> _T:
+    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
         """Wait for the result of a future. Raises TimeoutError."""
 
     async def _apply(self, command: BoundCommand[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -244,7 +245,7 @@ class PeerBase(Caller, ABC):
             # This may take a while after a start with ``wait=False``.
             self._node.check_usable()
             try:
-                await self._result(self._node.started, self._deadline_s)
+                await self._result(self._node.started, self._timeout)
             except TimeoutError:
                 raise RequestTimeoutError(f"{self.id} cannot serve yet: it has not heard from a leader") from None
         result = await self._submit(self._node.encode(command, args, kwargs))
@@ -255,9 +256,9 @@ class PeerBase(Caller, ABC):
 
     async def _refresh(self) -> None:
         self._node.check_usable()
-        reading = self._node.raft.read_index(deadline_s=self._deadline_s)
+        reading = self._node.raft.read_index(timeout=self._timeout)
         try:
-            await self._result(reading, self._deadline_s)
+            await self._result(reading, self._timeout)
         except RequestTimeoutError:
             raise
         except TimeoutError:
@@ -274,7 +275,7 @@ class PeerBase(Caller, ABC):
                     seen = index
                     yield index
 
-    async def _acquire(self, name: str, lease_s: float) -> Lease:
+    async def _acquire(self, name: str, ttl: float) -> Lease:
         """Wait for a lock."""
         locks, now, changed = self._node.locks, self._node.now, self._new_signal()
         seen, ends_at = None, -math.inf
@@ -288,22 +289,22 @@ class PeerBase(Caller, ABC):
                     continue
                 with contextlib.suppress(RequestTimeoutError):
                     ended = 0 if seen is None else seen[1]
-                    if (token := await self._apply(locks.acquire, (name, lease_s, ended), {})) is not None:
-                        return Lease(name, token, end_of(began, lease_s), now)
+                    if (token := await self._apply(locks.acquire, (name, ttl, ended), {})) is not None:
+                        return Lease(name, token, end_of(began, ttl), now)
 
-    async def _renew(self, lease: Lease, lease_s: float, pause: Callable[[float], Awaitable[bool | None]]) -> None:
+    async def _renew(self, lease: Lease, ttl: float, pause: Callable[[float], Awaitable[bool | None]]) -> None:
         """Renew a lease until it is lost, or until ``pause`` returns True. That waits for a number of seconds."""
-        while lease.is_held and not await pause(min(lease_s / 3, lease.left_s)):
+        while lease.is_held and not await pause(min(ttl / 3, lease.left_s)):
             began = self._node.now()
             with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(deadline_s=lease.left_s)
-                is_held = await calls._apply(self._node.locks.renew, (lease.name, lease.token, lease_s), {})
-                lease.ends_at = end_of(began, lease_s) if is_held else began
+                calls = self.options(timeout=lease.left_s)
+                is_held = await calls._apply(self._node.locks.renew, (lease.name, lease.token, ttl), {})
+                lease.ends_at = end_of(began, ttl) if is_held else began
 
     async def _release(self, lease: Lease) -> None:
         if lease.is_held:
             with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(deadline_s=lease.left_s)
+                calls = self.options(timeout=lease.left_s)
                 await calls._apply(self._node.locks.release, (lease.name, lease.token), {})
 
 
@@ -318,13 +319,13 @@ class ObserverBase(PeerBase):
         secret: bytes | str | None = None,
         keys: str | Path | None = None,
         wait: bool = True,
-        deadline_s: float | None = DEADLINE_S,
+        timeout: float | None = DEADLINE_S,
     ) -> None:
         """The arguments are those of `Peer`. A key for a program that only reads needs no more than the role reader."""
         self._runner = self._runner_type()
         secret = self._protect(secret, keys)
         node = Node("observer", peers, objects, self._runner, secret=secret, connect=Observation, is_member=False)
-        self._begin(node, wait, deadline_s)
+        self._begin(node, wait, timeout)
 
 
 class Peer(PeerBase):
@@ -379,14 +380,14 @@ class Peer(PeerBase):
         """
         return cast(_R, run(self._apply(command, args, kwargs)))
 
-    async def _result(self, future: Future[_T], timeout_s: float | None = None) -> _T:
+    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
         self._runner.check_may_wait()
-        return future.result(timeout_s)
+        return future.result(timeout)
 
     async def _submit(self, data: bytes) -> bytes:
         self._runner.check_may_wait()
         result: Future[bytes] = Future()
-        self._node.submit(data, self._request_id or new_request_id(), self._deadline_s, result)
+        self._node.submit(data, self._request_id or new_request_id(), self._timeout, result)
         return result.result()
 
     def drop(self, name: str) -> None:
@@ -404,19 +405,19 @@ class Peer(PeerBase):
         run(self._refresh())
 
     @contextlib.contextmanager
-    def lock(self, name: str, *, lease_s: float = 5.0) -> Iterator[Lease]:
+    def lock(self, name: str, *, ttl: float = 5.0) -> Iterator[Lease]:
         """Wait for a lock that one program in the cluster can hold: ``with peer.lock("report") as lease:``.
 
-        The lease is renewed in the background. If that fails for ``lease_s`` seconds, for example because the network
+        The lease is renewed in the background. If that fails for ``ttl`` seconds, for example because the network
         is down, another program may get the lock. So call `Lease.check` before each step of a long task. Raises
         LeaseLostError at the end of the block if the lock was lost.
         """
-        lease, ended = run(self._acquire(name, lease_s)), threading.Event()
+        lease, ended = run(self._acquire(name, ttl)), threading.Event()
 
         async def pause(seconds: float) -> bool:
             return ended.wait(seconds)
 
-        renewing = self._runner.start(f"zmqraft {self.id} renews", self._renew(lease, lease_s, pause))
+        renewing = self._runner.start(f"zmqraft {self.id} renews", self._renew(lease, ttl, pause))
         try:
             yield lease
             lease.check()

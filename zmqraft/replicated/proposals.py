@@ -33,7 +33,7 @@ class _Proposal(NamedTuple):
     """An entry for the leader. ``began`` is monotonic."""
 
     data: bytes
-    deadline_s: float | None
+    timeout: float | None
     future: AnyFuture
     began: float
 
@@ -63,10 +63,10 @@ class Proposals:
         if self._task is not None:
             self._task.join()
 
-    def add(self, data: bytes, request_id: bytes, deadline_s: float | None, future: AnyFuture) -> bool:
+    def add(self, data: bytes, request_id: bytes, timeout: float | None, future: AnyFuture) -> bool:
         """Send an entry to the leader, now or after the next election. Return False if that needs a client."""
         node = self._node
-        if len(data) > _SIZE_MAX or (deadline_s is not None and deadline_s <= _PATIENCE):
+        if len(data) > _SIZE_MAX or (timeout is not None and timeout <= _PATIENCE):
             return False
         with self._lock:
             is_first = not self._unsent  # otherwise the peer will take this one together with the others
@@ -74,7 +74,7 @@ class Proposals:
                 return False
             if len(self._under_way) >= _COUNT_MAX or request_id in self._under_way:
                 return False
-            self._under_way[request_id] = _Proposal(data, deadline_s, future, node.now())
+            self._under_way[request_id] = _Proposal(data, timeout, future, node.now())
             self._unsent.append(request_id)
         if is_first:
             node.runner.after_ready(lambda: node.raft.propose(self._take_unsent()))
@@ -116,7 +116,7 @@ class Proposals:
                 reached, reached_at = self._reached, now
             for request_id, proposal in [*self._under_way.items()]:
                 waited = now - proposal.began
-                left_s = None if proposal.deadline_s is None else max(0.001, proposal.deadline_s - waited)
+                left_s = None if proposal.timeout is None else max(0.001, proposal.timeout - waited)
                 is_next = proposal.began >= reached and now < reached_at + _PATIENCE
                 is_early = waited < _PATIENCE or (is_next and (left_s is None or left_s > _PATIENCE))
                 if not (is_early and node.raft.takes_proposals) and self._under_way.pop(request_id, None) is not None:

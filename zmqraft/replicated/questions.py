@@ -229,13 +229,13 @@ class Answers:
         return 0 < index >= least_index and next_index <= index + 1
 
 
-async def ask(node: Node, client: Connection, question: list[Any], deadline_s: float) -> tuple[int, Any]:
+async def ask(node: Node, client: Connection, question: list[Any], timeout: float) -> tuple[int, Any]:
     """Return a peer's answer: the time of the log and the result.
 
     Raises RequestTimeoutError, ReplicaFailedError or ClosedError.
     """
     codec = node.replica.codec
-    (answer,) = await node.runner.result(client.submit_message(MESSAGE, codec.pack(question), deadline_s=deadline_s))
+    (answer,) = await node.runner.result(client.submit_message(MESSAGE, codec.pack(question), timeout=timeout))
     if not answer:
         raise ReplicaFailedError("the objects of this peer cannot be used, either")
     time_us, result = codec.unpack(answer)

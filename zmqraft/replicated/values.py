@@ -134,8 +134,8 @@ class Codec:
                 return msgpack.ExtType(_ENUM, self.pack([kind.__name__, _name_of(value)], depth))
             content = value.dump() if isinstance(value, Replicated) else _checked_fields(value)
             return msgpack.ExtType(_INSTANCE, self.pack([kind.__name__, content], depth))
-        is_own = kind.__module__.partition(".")[0] not in sys.stdlib_module_names
-        hint = "use a dataclass" if is_own else "convert it"
+        is_extended = kind.__module__.partition(".")[0] not in sys.stdlib_module_names
+        hint = "use a dataclass" if is_extended else "convert it"
         hint = next((f"use {plain}" for kinds, plain in _PLAIN if isinstance(value, kinds)), hint)
         if is_dataclass(kind) or isinstance(value, Enum):
             hint = "import its class in the module of the object, and no other class with its name"

@@ -39,7 +39,7 @@ def main(arguments: list[str] | None = None) -> int:
         slowest = max(slowest, (seconds, result.seed))
         hashes[result.seed] = result.trace_hash
         totals.update(events=result.events, committed=result.committed, leaders=result.leaders)
-        totals.update(turns=result.turns, short_turns=result.short_turns)
+        totals.update(turns=result.turns, fast_iterations=result.fast_iterations)
         totals.update(result.counts)
         if result.violation is not None:
             failed.append(result.seed)
@@ -54,7 +54,7 @@ def main(arguments: list[str] | None = None) -> int:
         f"seeds {options.first_seed} to {last} ({'compiled' if EXTENSIONS else 'pure'}): "
         f"{len(failed)} violations{_list(failed)}; "
         f"{totals['events']} events, {totals['committed']} entries, {totals['leaders']} terms with a leader; "
-        f"{totals['short_turns'] / max(totals['turns'], 1):.0%} of the turns were short; "
+        f"{totals['fast_iterations'] / max(totals['turns'], 1):.0%} of the turns were short; "
         f"{elapsed:.1f} s; the slowest was seed {slowest[1]}, with {slowest[0]:.2f} s of CPU time"
     )
     return 1 if failed else 0
@@ -66,7 +66,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first-seed", type=int, default=1, metavar="S", help="first seed (default: 1)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
     parser.add_argument("--objects", action="store_true", help="run programs with replicated objects on the peers")
-    parser.add_argument("--full-turns", action="store_true", help="take no short turns; the traces stay equal")
+    parser.add_argument("--no-fast-path", action="store_true", help="take no short turns; the traces stay equal")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
     parser.add_argument("--trace", metavar="FILE", help="write the whole trace of the last seed that failed")
     parser.add_argument("--no-shrink", action="store_true", help="do not look for a smaller set of faults")
@@ -84,7 +84,7 @@ def _results(options: argparse.Namespace) -> Iterator[tuple[RunResult, float]]:
 
 
 def _workload(options: argparse.Namespace) -> Workload:
-    return replace(OBJECTS if options.objects else Workload(), has_short_turns=not options.full_turns)
+    return replace(OBJECTS if options.objects else Workload(), uses_fast_path=not options.no_fast_path)
 
 
 def _run_once(workload: Workload, seed: int) -> tuple[RunResult, float]:

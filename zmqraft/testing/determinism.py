@@ -79,7 +79,7 @@ def check_determinism(
     updates: Iterable[bytes],
     *,
     replicas: int = 3,
-    timeout_s: float = 60.0,
+    timeout: float = 60.0,
 ) -> int:
     """Apply the same updates to each replica, one at a time, and compare their states. Return the number of updates.
 
@@ -94,7 +94,7 @@ def check_determinism(
         raise ValueError(f"{name} must be a class at the top level of a file")
     lines = "".join(f"{update.hex()}\n" for update in updates)
     place = machine.__module__, path, name
-    states = [_run_replica(number, place, lines, timeout_s) for number in range(replicas)]
+    states = [_run_replica(number, place, lines, timeout) for number in range(replicas)]
     count = lines.count("\n")
     for index in range(1, count + 1):
         found = [state[index - 1] for state in states]
@@ -108,13 +108,13 @@ def check_determinism(
     return count
 
 
-def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout_s: float) -> list[tuple[str, str]]:
+def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout: float) -> list[tuple[str, str]]:
     """Return the hash of the state after each entry, and the beginning of the state as text."""
     environment = {**os.environ, "PYTHONHASHSEED": str(number + 1), "TZ": _ZONES[number % len(_ZONES)]}
     environment["PYTHONPATH"] = os.pathsep.join(entry for entry in sys.path if entry)
     command = [sys.executable, "-m", "zmqraft.testing.determinism", str(number), *place]
     done = subprocess.run(
-        command, input=lines, capture_output=True, text=True, timeout=timeout_s, env=environment, check=False
+        command, input=lines, capture_output=True, text=True, timeout=timeout, env=environment, check=False
     )
     states = [(str(digest), str(text)) for digest, text in map(json.loads, done.stdout.splitlines())]
     if done.returncode != 0 or len(states) != lines.count("\n"):

@@ -15,7 +15,7 @@ import pytest
 from bench import compare
 from bench.__main__ import main
 from bench.processes import python
-from support.command import PATIENCE_S, command_lines
+from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
 
 
@@ -50,7 +50,7 @@ def peers_of_the_limit(directory: Path) -> int:
 def test_ours_beside_the_limit(bench_root: Path, tmp_path: Path) -> None:
     load = ("--rounds", "1", "--seconds", "0.1", "--in-flight", "4")
     with started(bench_root, "cluster", *load, "--data", tmp_path) as process:
-        output, errors = process.communicate(timeout=2 * PATIENCE_S)
+        output, errors = process.communicate(timeout=2 * WAIT_TIMEOUT_S)
     assert process.returncode == 0, errors
     assert re.search(
         r"^\| in flight \| +limit \| +zmqraft( pure)? \|\n.*\n\| 4 +\| +[\d,]+ \| +[\d,]+ \([\d.]+\) \|$", output, re.M
@@ -62,7 +62,7 @@ def test_ours_beside_the_limit(bench_root: Path, tmp_path: Path) -> None:
 def test_subscribers(bench_root: Path, tmp_path: Path) -> None:
     options = ("--subscribers", "3", "--updates", "500", "--deliveries", "3000", "--rounds", "1", "--data", tmp_path)
     with started(bench_root, "subscribers", *options) as process:
-        output, errors = process.communicate(timeout=2 * PATIENCE_S)
+        output, errors = process.communicate(timeout=2 * WAIT_TIMEOUT_S)
     assert (process.returncode, errors) == (0, "")
     assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M)
     assert list(tmp_path.iterdir()) == []
@@ -73,7 +73,7 @@ def test_everything_ends_when_it_is_interrupted(bench_root: Path, tmp_path: Path
     with started(bench_root, "cluster", *options) as process:
         wait_for(lambda: process.poll() is not None or peers_of_the_limit(tmp_path) == 3, "three peers")
         process.send_signal(signal.SIGHUP)
-        _, errors = process.communicate(timeout=PATIENCE_S)
+        _, errors = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 129, errors
     assert processes_about(tmp_path) == []
     assert list(tmp_path.iterdir()) == []

@@ -31,7 +31,7 @@ class Fake(System):
 
 
 def constant(per_s: float, counts: list[int]) -> Measure:
-    def measure(count: int, in_flight: int, size_bytes: int, timeout_s: float) -> Measurement:
+    def measure(count: int, in_flight: int, size_bytes: int, timeout: float) -> Measurement:
         counts.append(count)
         return Measurement(count, per_s, 1.0, 1.0, 1.0)
 

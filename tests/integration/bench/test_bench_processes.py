@@ -13,7 +13,7 @@ import pytest
 
 from bench import processes
 from bench.processes import BenchError, Process, run
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 
 SLEEP = ["sleep", "600"]
 
@@ -33,12 +33,12 @@ def test_no_port_is_given_twice() -> None:
 
 def test_a_program_that_fails_is_quoted(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match=r"ended with status 3: no, never$"):
-        run([sys.executable, "-c", "import sys; print('no,\\nnever'); sys.exit(3)"], tmp_path / "log", PATIENCE_S)
+        run([sys.executable, "-c", "import sys; print('no,\\nnever'); sys.exit(3)"], tmp_path / "log", WAIT_TIMEOUT_S)
 
 
 def test_a_program_that_is_missing(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="/nowhere/program does not start"):
-        run(["/nowhere/program"], tmp_path / "log", PATIENCE_S)
+        run(["/nowhere/program"], tmp_path / "log", WAIT_TIMEOUT_S)
 
 
 def test_a_program_that_takes_too_long_is_ended(tmp_path: Path) -> None:

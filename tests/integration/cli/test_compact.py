@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
 from support.logs import make_entry
 from zmqraft.protocol import EntryBatch
@@ -91,7 +91,7 @@ def test_a_peer_that_is_alone(tmp_path: Path, machine: str) -> None:
     assert files_of(tmp_path) == files[2:]
     settings = load_settings(config, id="a")
     with build_peer(settings) as peer:
-        peer.update(b"more").result(PATIENCE_S)
+        peer.update(b"more").result(WAIT_TIMEOUT_S)
         assert peer.engine.last_applied == 54
         assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "in use by another process")
     # The new ids are remembered, so only force compacts their entries.

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
 from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers, Frames, fake_peers
 from zmqraft.protocol.schema import Protocols
@@ -91,7 +91,7 @@ def test_a_member_that_answers_late_counts(small: FakePeers, new: FakePeers) -> 
         return [new["1"].cluster_info()] if len(asked) > 3 else []
 
     new["1"].script[b"^"] = late
-    result = config(small["1"].url, "-n", "-t", str(PATIENCE_S * 1000), "-a", f"{new['1'].url}/2")
+    result = config(small["1"].url, "-n", "-t", str(WAIT_TIMEOUT_S * 1000), "-a", f"{new['1'].url}/2")
     assert (result.returncode, result.stderr) == (0, b"zmqraft: nothing was changed\n")
     assert len(asked) > 3
 
@@ -109,7 +109,7 @@ def test_a_member_that_answers_late_counts(small: FakePeers, new: FakePeers) -> 
 def test_what_a_leader_answers(small: FakePeers, answer: tuple[Any, ...] | None, reason: str) -> None:
     reply = [] if answer is None else [Protocols.CONFIG_UPDATE.encode_response(*answer)]
     small["1"].script[b"&"] = lambda _: reply
-    timeout = "2" if answer is None else str(PATIENCE_S)
+    timeout = "2" if answer is None else str(WAIT_TIMEOUT_S)
     result = config(small["1"].url, "--force", "--timeout", timeout, "-a", "127.0.0.1:1/2")
     assert_fails_in_one_line(result, reason)
     assert small["1"].count(b"&") >= 1
@@ -124,7 +124,7 @@ def test_the_status_is_0_when_the_change_was_made(small: FakePeers, leader: str 
         return [Protocols.CONFIG_UPDATE.encode_response(1, 7)]
 
     small["1"].script[b"&"] = change
-    timeout = "2" if leader is None else str(PATIENCE_S)
+    timeout = "2" if leader is None else str(WAIT_TIMEOUT_S)
     result = config(small["1"].url, "--force", "--json", "--timeout", timeout, "-a", "127.0.0.1:1/2")
     assert result.returncode == 0
     record = json.loads(result.stdout)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, printed, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
 from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
 from zmqraft.cli.output import decode_msgpack
@@ -338,14 +338,14 @@ def test_a_path_with_nothing_of_a_peer_is_one_line(tool: str, tmp_path: Path) ->
 def test_a_running_peer_is_not_disturbed(tmp_path: Path) -> None:
     path = tmp_path / "1"
     with running_cluster(tmp_path, 1) as (peer,):
-        peer.update(b"1").result(PATIENCE_S)
+        peer.update(b"1").result(WAIT_TIMEOUT_S)
         assert objects("inspect", path)[0]["lockedBy"] == os.getpid()
         assert {record["state"] for record in objects("list", path)} == {"ok", "open"}
         assert [record["data"] for record in objects("dump", path) if record["type"] == "STATE"] == [b"1".hex()]
         result = run_command("verify", path, "--json")
         assert f"in use by process {os.getpid()}" in result.stderr.decode()
         assert {json.loads(line)["state"] for line in result.stdout.splitlines()} == {"ok"}
-        peer.update(b"2").result(PATIENCE_S)
+        peer.update(b"2").result(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("tool", TOOLS)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, run_command, started_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command, started_command
 from zmqraft.cli.demo import Reporter, bundled_text
 from zmqraft.cli.output import describe_version
 
@@ -33,7 +33,7 @@ def test_a_file_is_replicated_and_comes_back(tmp_path: Path, temporary: dict[str
     path = tmp_path / "input"
     path.write_bytes(b"\n\nsome\r\n\xff\n" * 100 + b"the end, without a newline")
     with started_command("demo", "--input", path, "--keep", environment=temporary) as process:
-        output, errors = process.communicate(timeout=PATIENCE_S)
+        output, errors = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 0, errors
     for event in EVENTS:
         assert event in output.decode()
@@ -80,7 +80,7 @@ def test_nothing_is_left_of_a_demo_that_is_interrupted(temporary: dict[str, str]
         peers = children(process.pid)
         assert len(peers) == 3
         process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert process.returncode == 130
         assert stderr.strip() == b""
     for pid in peers:

@@ -15,8 +15,8 @@ from typing import Any
 
 import zmqraft
 from support import process_cluster
-from support.command import PATIENCE_S, free_ports, printed, run_command, running_peer, started_command
-from support.local_cluster import PATIENT, SECRET, running_cluster, wait_for
+from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, running_peer, started_command
+from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
 from support.process_cluster import PeerProcess, ProcessCluster
 from zmqraft.cli.doctor import look
 from zmqraft.cli.findings import Finding, examine
@@ -24,7 +24,7 @@ from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.validation import camel_case
-from zmqraft.utils import PeerAnswer
+from zmqraft.utils import PeerResponse
 
 #: What may be true on the machine that runs the tests.
 _BUSY = {"slow disk", "disk filling", "many elections"}
@@ -64,7 +64,7 @@ class Stores(ProcessCluster):
 
     def status(self, peer_id: str) -> dict[str, Any]:
         with self.peer_client(peer_id) as client:
-            (status,) = client.request(Protocols.PEER_STATUS, deadline_s=PATIENCE_S)
+            (status,) = client.request(Protocols.PEER_STATUS, timeout=WAIT_TIMEOUT_S)
             return dict(status)
 
 
@@ -83,7 +83,7 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
 
 
 def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> None:
-    patient = {camel_case(name): value for name, value in PATIENT.items()}
+    patient = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterBytes": 10_000}}
     with contextlib.ExitStack() as stack:
         cluster = Stores(tmp_path, 3, stack, data=data, **patient)
@@ -172,11 +172,11 @@ def test_a_second_cluster_beside_the_one_with_the_data(tmp_path: Path) -> None:
 
 def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
     """A healthy cluster gets a short answer. Then its peers say something else."""
-    with running_cluster(tmp_path, 3, **PATIENT) as peers:
+    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
         wait_for(lambda: all(peer.last_applied for peer in peers), "the first entry")
         # This is another url of a member.
         url = peers[0].url.replace("127.0.0.1", "localhost")
-        address = ClusterAddress((url,), SECRET, PATIENCE_S)
+        address = ClusterAddress((url,), SECRET, WAIT_TIMEOUT_S)
         healthy = look(address)
         shown = run_command("doctor", "-u", url, "-k", SECRET.decode()).stdout.decode()
         leader = peers[0].leader_id
@@ -233,7 +233,9 @@ def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
     ]:
         behind = findings(leader, log={"consumers": consumers, "waits_for": reason})
         assert [each.remedy.partition(" If ")[0] for each in behind if each.kind == "consumer behind"] == remedies
-    hanging = [peer if peer.id == leader else dataclasses.replace(peer, answer=PeerAnswer()) for peer in healthy.peers]
+    hanging = [
+        peer if peer.id == leader else dataclasses.replace(peer, answer=PeerResponse()) for peer in healthy.peers
+    ]
     kinds = {finding.kind for finding in examine(dataclasses.replace(healthy, peers=hanging))}
     assert kinds - _BUSY == {"hangs", "no majority"}
     members = {peer.id: peer.url for peer in healthy.peers if peer.id != follower}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, printed, run_command, running_peer
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command, running_peer
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.loading import load_settings
@@ -89,7 +89,7 @@ def test_a_peer_joins(tmp_path: Path) -> None:
         (said,) = itertools.islice((line.decode() for line in new.stderr if b"--add" in line), 1)
         assert "b is not a member" in said
         *_, url = shlex.split(said)
-        change = ("config", "-c", config, "--timeout", str(PATIENCE_S), "--add")
+        change = ("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "--add")
         wrong = url.replace("?", "/c?")
         assert_fails_in_one_line(run_command(*change, wrong), f"the peer at tcp://{second} is 'b', not 'c'")
         result = run_command(*change, url)
@@ -100,11 +100,11 @@ def test_a_peer_joins(tmp_path: Path) -> None:
         config.write_text(re.sub(r"(?m)(^    - .*\n)+", peers, config.read_text()))
         assert [(peer.id, peer.url) for peer in load_settings(config, id="b").peers][1:] == [("b", url)]
         assert run_command("config", "-c", config).stderr == b""
-        assert run_command("config", "-c", config, "--timeout", str(PATIENCE_S), "-d", "b").returncode == 0
+        assert run_command("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "-d", "b").returncode == 0
         new.terminate()
         new.wait()
-        assert len(printed("info", "-c", config, "--timeout", str(PATIENCE_S)).splitlines()) == 2
-        assert printed("update", "-c", config, "--timeout", str(PATIENCE_S), input=b"word")
+        assert len(printed("info", "-c", config, "--timeout", str(WAIT_TIMEOUT_S)).splitlines()) == 2
+        assert printed("update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), input=b"word")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from support.command import (
-    PATIENCE_S,
+    WAIT_TIMEOUT_S,
     assert_fails_in_one_line,
     free_ports,
     run_command,
@@ -134,7 +134,7 @@ def test_an_object_without_a_program(tmp_path: Path) -> None:
     for total in (5, 10):
         with (
             running_peer(config, "--object", name, "a"),
-            Client(peers, secret="store", deadline_s=PATIENCE_S) as client,
+            Client(peers, secret="store", timeout=WAIT_TIMEOUT_S) as client,
         ):
             assert client.apply(tally.add, 5) == total
     wrong = run_command("run", "-c", config, "--object", name.replace("Tally", "command"), "a")

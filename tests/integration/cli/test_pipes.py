@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.command import (
-    PATIENCE_S,
+    WAIT_TIMEOUT_S,
     assert_fails_in_one_line,
     free_ports,
     printed,
@@ -115,7 +115,7 @@ def test_an_index_comes_out_before_the_next_line_goes_in(config: Path) -> None:
             last = index
         # An interrupt ends the command without a traceback.
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE_S) == 130
+        assert process.wait(WAIT_TIMEOUT_S) == 130
         assert process.stderr is not None
         assert process.stderr.read().strip() == b""
 
@@ -129,7 +129,7 @@ def test_a_subscriber_sees_an_update_as_it_comes(config: Path) -> None:
             updated(config, line)
             assert process.stdout.readline() == line
         process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert process.returncode == 130
         assert stderr.strip() == b""
 
@@ -149,7 +149,7 @@ def test_a_reader_that_goes_away_ends_the_command_quietly(config: Path, command:
         process.stdout = None
         if command == "update":
             process.stdin.write(b"x\n")
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert stderr == b""
         assert process.returncode == 141
 
@@ -223,7 +223,7 @@ WITHOUT_STREAMS = [
 def test_a_stream_that_is_closed_or_full_is_no_traceback(config: Path, line: str, status: int, said: str) -> None:
     updated(config, b"x" * 100_000)
     with started_shell_line(line.format(config=config)) as process:
-        stdout, stderr = process.communicate(timeout=PATIENCE_S)
+        stdout, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert (process.returncode, stdout, stderr.decode()) == (status, b"", said)
 
 
@@ -232,7 +232,7 @@ def test_help_whose_reader_has_gone_is_status_141() -> None:
     os.close(reader)
     with started_command("run", "--help", stdout=writer) as process:
         os.close(writer)
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert (process.returncode, stderr) == (141, b"")
 
 
@@ -244,7 +244,7 @@ def test_no_file_gets_the_number_of_a_closed_stream(tmp_path: Path) -> None:
         wait_for(lambda: is_listening(port), "the peer")
         opened = [os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)]
         process.send_signal(signal.SIGTERM)
-        assert process.wait(PATIENCE_S) == 0
+        assert process.wait(WAIT_TIMEOUT_S) == 0
     assert opened == ["/dev/null"] * 3
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, free_ports, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
 from support.logs import batch_of, make_entry, read_all
 from zmqraft.server import build_peer
@@ -46,10 +46,10 @@ def test_one_of_three_goes_on_and_grows_again(survivor: Path) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     new = load_settings(survivor, id="d", bind=url)
     with build_peer(load_settings(survivor, id="a")) as leader, build_peer(new) as follower:
-        leader.update(b"alone").result(PATIENCE_S)
-        grown = run_command("config", "-c", survivor, "--timeout", str(PATIENCE_S), "--json", "-a", f"{url}/d")
+        leader.update(b"alone").result(WAIT_TIMEOUT_S)
+        grown = run_command("config", "-c", survivor, "--timeout", str(WAIT_TIMEOUT_S), "--json", "-a", f"{url}/d")
         assert [peer_id for peer_id, _ in json.loads(grown.stdout)["peers"]] == ["a", "d"], grown
-        leader.update(b"together").result(PATIENCE_S)
+        leader.update(b"together").result(WAIT_TIMEOUT_S)
         last = leader.engine.last_applied
         wait_for(lambda: follower.engine.last_applied >= last, "the new peer to have everything")
     for peer_id in "ad":

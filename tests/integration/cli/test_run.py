@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from support.command import (
-    PATIENCE_S,
+    WAIT_TIMEOUT_S,
     assert_fails_in_one_line,
     free_ports,
     run_command,
@@ -50,7 +50,7 @@ def test_a_peer_says_its_url_and_closes_when_asked(one: Path, tmp_path: Path) ->
 def test_systemd_hears_that_the_peer_is_ready_and_then_that_it_takes_its_turns(one: Path, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
-        systemd.settimeout(PATIENCE_S)
+        systemd.settimeout(WAIT_TIMEOUT_S)
         environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "60000000"}
         with running_peer(one, "a", environment=environment) as process:
             assert systemd.recv(100) == b"READY=1"
@@ -68,7 +68,7 @@ def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: py
 
     def hang() -> None:
         hangs.set()
-        end.wait(PATIENCE_S)
+        end.wait(WAIT_TIMEOUT_S)
 
     def hears_nothing() -> bool:
         try:
@@ -81,14 +81,14 @@ def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: py
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
         monkeypatch.setenv("WATCHDOG_USEC", "100000")
         with _watchdog(lambda: peer):
-            systemd.settimeout(PATIENCE_S)
+            systemd.settimeout(WAIT_TIMEOUT_S)
             assert systemd.recv(100) == b"WATCHDOG=1"
             peer.call_soon(hang)
-            assert hangs.wait(PATIENCE_S)
+            assert hangs.wait(WAIT_TIMEOUT_S)
             systemd.settimeout(1)
             wait_for(hears_nothing, "silence")  # there may be messages from before
             end.set()
-            systemd.settimeout(PATIENCE_S)
+            systemd.settimeout(WAIT_TIMEOUT_S)
             assert systemd.recv(100) == b"WATCHDOG=1"
 
 
@@ -124,19 +124,19 @@ def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
 def test_a_peer_that_cannot_write_any_more_ends_and_says_why(one: Path, tmp_path: Path) -> None:
     settings = load_settings(one, id="a")
     url = settings.peers[0].url
-    with running_peer(one, "a") as process, ZmqRaftClient(url, deadline_s=PATIENCE_S) as client:
+    with running_peer(one, "a") as process, ZmqRaftClient(url, timeout=WAIT_TIMEOUT_S) as client:
         client.request_update(None, b"fits")
         # From now on, writing fails with EFBIG, as it would with ENOSPC on a full disk.
         resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
         update = client.submit_update(b"does not")
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert process.returncode == 1
         assert not update.done()
     (line,) = stderr.decode().splitlines()
     assert "CRITICAL zmqraft.server.runtime.peer: a: stopped: " in line
     assert str(tmp_path / "data/a") in line
     assert "File too large" in line
-    with build_peer(settings), ZmqRaftClient(url, deadline_s=PATIENCE_S) as client:
+    with build_peer(settings), ZmqRaftClient(url, timeout=WAIT_TIMEOUT_S) as client:
         assert [entry.data for entry in client.request_entries() if entry.is_state] == [b"fits"]
 
 
@@ -231,7 +231,7 @@ class FailingPeer:
     def close(self) -> None:
         pass
 
-    def wait_closed(self, timeout_s: float) -> bool:
+    def wait_closed(self, timeout: float) -> bool:
         return True
 
 

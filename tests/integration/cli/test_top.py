@@ -8,8 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.command import PATIENCE_S, free_ports, run_command
-from support.local_cluster import PATIENT, SECRET, cluster_settings, running_cluster, wait_for
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, running_cluster, wait_for
 from zmqraft.server import build_peer
 
 
@@ -36,13 +36,13 @@ def test_addresses_are_shown_without_their_keys(tmp_path: Path) -> None:
 
 
 def test_it_says_why_there_is_this_leader(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1, **PATIENT) as (peer,):
+    with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         result = run_command("top", "-u", peer.url, "-k", SECRET.decode())
     assert result.stdout.decode().splitlines()[-1].endswith("  1 leads in term 1: 1 is the only member")
 
 
 def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1, **PATIENT) as (peer,):
+    with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         terminal, inside = pty.openpty()
         command = [sys.executable, "-m", "zmqraft", "top", "-u", peer.url, "-k", SECRET.decode()]
         environment = {**os.environ, "TERM": "xterm", "COLUMNS": "150", "LINES": "50"}
@@ -61,7 +61,7 @@ def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
                 os.write(terminal, b"p")
                 wait_for(lambda: shows(b"(paused)"), "the pause")
                 os.write(terminal, b"q")
-                assert process.wait(PATIENCE_S) == 0
+                assert process.wait(WAIT_TIMEOUT_S) == 0
             finally:
                 process.kill()
                 os.close(terminal)

@@ -37,7 +37,7 @@ class TestUpdates:
         self, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The descriptor signals only once for several replies, and no timeout of the session helps."""
-        monkeypatch.setattr("zmqraft.client.io.driver._TURN_MESSAGES_MAX", 1)
+        monkeypatch.setattr("zmqraft.client.io.driver._ITERATION_MESSAGES_MAX", 1)
 
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout_ms=10 * LONG_S * 1000) as client:
@@ -50,7 +50,7 @@ class TestUpdates:
 
     def test_replies_that_come_while_the_loop_is_busy_are_not_missed(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
                 await client.request_config()
                 for number in range(200):
                     future = await client.submit_update(b"%d" % number)
@@ -67,7 +67,7 @@ class TestUpdates:
 
         async def scenario() -> None:
             random = Random(seed)
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S, in_flight_max=20) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=20) as client:
                 ids = [new_request_id() for _ in range(300)]
                 tasks = [asyncio.ensure_future(client.request_update(each, b"data")) for each in ids]
                 while not all(task.done() for task in tasks):
@@ -95,7 +95,7 @@ class TestManyUpdates:
                 await go_on.wait()
                 yield b"third"
 
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
                 indexes = client.request_updates(source())
                 assert [await indexes.__anext__(), await indexes.__anext__()] == [1, 2]
                 reading = asyncio.ensure_future(indexes.__anext__())
@@ -119,7 +119,7 @@ class TestManyUpdates:
                 ended.append(True)
 
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
                 async with client.request_updates(source()) as indexes:
                     assert await indexes.__anext__() == 1
                     reading = asyncio.ensure_future(indexes.__anext__())
@@ -136,7 +136,7 @@ class TestManyUpdates:
             raise KeyError("broken")
 
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
                 indexes = client.request_updates(source())
                 assert await indexes.__anext__() == 1
                 with pytest.raises(KeyError):
@@ -147,7 +147,7 @@ class TestManyUpdates:
 
     def test_a_read_that_is_cancelled_while_it_waits_for_room_loses_no_item(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S, in_flight_max=1) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=1) as client:
                 scripted["1"].silent = True
                 indexes = client.request_updates([b"0", b"1", b"2"])
                 reading = asyncio.ensure_future(indexes.__anext__())

@@ -30,7 +30,7 @@ LONG_S = 60.0
 
 @pytest.fixture
 def client(scripted: FakePeers) -> Iterator[ZmqRaftClient]:
-    with ZmqRaftClient(scripted.urls, secret=SECRET, deadline_s=LONG_S) as running:
+    with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as running:
         yield running
 
 
@@ -78,7 +78,7 @@ class TestFutures:
     def test_a_chain_of_callbacks_is_not_held_up_by_the_limit(self, scripted: FakePeers) -> None:
         indexes: list[int] = []
         done = threading.Event()
-        with ZmqRaftClient(scripted.urls, secret=SECRET, in_flight_max=1, deadline_s=LONG_S) as client:
+        with ZmqRaftClient(scripted.urls, secret=SECRET, in_flight_max=1, timeout=LONG_S) as client:
 
             def go_on(future: Future[int]) -> None:
                 indexes.append(future.result())
@@ -94,7 +94,7 @@ class TestFutures:
     def test_those_that_are_cancelled_while_the_client_is_closed_end_as_well(self, scripted: FakePeers) -> None:
         """The client can no longer be told, and has just heard that it has to send the updates one by one."""
         may_answer = threading.Event()
-        scripted.is_ours = True
+        scripted.is_zmqraft = True
         scripted["1"].script[b"="] = lambda _: []
         scripted["1"].script[b"zmqraft.updates"] = lambda _: [[b""]] if may_answer.wait(LONG_S) else []
         client = ZmqRaftClient(scripted.urls, secret=SECRET)
@@ -176,7 +176,7 @@ class TestOptions:
         url = scripted["1"].url.removeprefix("tcp://")
         several: list[Urls] = [url, [url], [("a", url)], {"a": url}, iter([url]), url.replace("127.0.0.1", "localhost")]
         for urls in several:
-            with ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            with ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 assert client.request_config().is_leader
 
     @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ class TestOptions:
             ("server_election_grace_delay_ms", [0]),
             ("broadcast_timeout_ms", [0]),
             ("heartbeat_ms", [-1]),
-            ("deadline_s", [0, -1, "1", float("nan")]),
+            ("timeout", [0, -1, "1", float("nan")]),
             ("secret", [5]),
             ("in_flight_max", [0, 1.5, True]),
         ],
@@ -201,7 +201,7 @@ class TestOptions:
             with pytest.raises(ConfigurationError, match="in_flight"):
                 client.request_updates([], cast(int, in_flight))
         with pytest.raises(ConfigurationError, match="deadline"):
-            client.request_updates([], deadline_s=0)
+            client.request_updates([], timeout=0)
         for wrong in ({"previous_index": -1}, {"previous_index": 2**53}, {"count": 0}, {"snapshot_offset": -1}):
             with pytest.raises(LocalProtocolError, match=next(iter(wrong))):
                 client.request_entries(**wrong)
@@ -218,7 +218,7 @@ class TestOptions:
             ZmqRaftClient("localhost", socket_options={zmq.SNDHWM: -7})
 
     def test_an_object_can_be_shared_and_changed(self, scripted: FakePeers) -> None:
-        options = ClientOptions(secret=b"wrong", deadline_s=LONG_S)
+        options = ClientOptions(secret=b"wrong", timeout=LONG_S)
         with ZmqRaftClient(scripted.urls, options, secret=SECRET) as client:
             assert client.request_config().is_leader
         assert options.secret == b"wrong"
@@ -269,7 +269,7 @@ def test_a_client_can_be_used_and_closed_after_an_interrupt_in_the_middle_of_wak
     sent: bool, used: bool
 ) -> None:
     with fake_peers(1) as peers:
-        client = ZmqRaftClient(peers.urls, secret=SECRET, deadline_s=LONG_S)
+        client = ZmqRaftClient(peers.urls, secret=SECRET, timeout=LONG_S)
         thread = client._driver
         interrupted = InterruptedSocket(thread._wake_out, sent)
         thread._wake_out = cast(socket.socket, interrupted)

@@ -69,7 +69,7 @@ class TestUpdates:
     @pytest.mark.parametrize("sndhwm", [1, 1000])
     def test_hundreds_in_flight_keep_their_order(self, clients: Clients, urls: list[str], sndhwm: int) -> None:
         async def scenario() -> None:
-            options = ClientOptions(secret=SECRET, deadline_s=LONG_S, socket_options={zmq.SNDHWM: sndhwm})
+            options = ClientOptions(secret=SECRET, timeout=LONG_S, socket_options={zmq.SNDHWM: sndhwm})
             async with clients.ZmqRaftClient(urls, options) as client:
                 before = await client.request_update(None, b"before")
                 futures = [await client.submit_update(data) for data in numbers(300)]
@@ -83,7 +83,7 @@ class TestUpdates:
         """Peers ignore an update without a request id."""
 
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 is_done, *_ = await client.request(Protocols.REQUEST_UPDATE, b"data")
                 assert is_done
 
@@ -93,7 +93,7 @@ class TestUpdates:
 class TestReading:
     def test_entries(self, clients: Clients, urls: list[str]) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
                 async with client.request_updates(numbers(3000)) as indexes:
                     last = [index async for index in indexes][-1]
@@ -114,11 +114,9 @@ class TestReading:
 
     def test_a_subscriber(self, clients: Clients, urls: list[str]) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
-            async with clients.ZmqRaftSubscriber(
-                urls, secret=SECRET, deadline_s=LONG_S, last_index=before
-            ) as subscriber:
+            async with clients.ZmqRaftSubscriber(urls, secret=SECRET, timeout=LONG_S, last_index=before) as subscriber:
                 futures = [await subscriber.submit_update(data) for data in numbers(500)]
                 last = [await future for future in futures][-1]
                 found = [await subscriber.get(LONG_S)]
@@ -140,7 +138,7 @@ class TestReading:
 
     def test_what_one_peer_publishes(self, clients: Clients, peers: list[ZmqRaft]) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftPeerSub(leader_of(peers).url, secret=SECRET, deadline_s=LONG_S) as subscriber:
+            async with clients.ZmqRaftPeerSub(leader_of(peers).url, secret=SECRET, timeout=LONG_S) as subscriber:
                 _, last_applied, _ = await subscriber.get(LONG_S)
                 index = await subscriber.request_update(None, b"data")
                 assert index > last_applied
@@ -158,7 +156,7 @@ class TestSubscribers:
         async def scenario() -> None:
             pulses: list[int] = []
             before = leader_of(peers).commit_index
-            options = ClientOptions(secret=SECRET, deadline_s=LONG_S)
+            options = ClientOptions(secret=SECRET, timeout=LONG_S)
             async with clients.ZmqRaftSubscriber("127.0.0.1:1", options, last_index=before) as subscriber:
                 subscriber.on("pulse", lambda index, term, entries: pulses.append(index))
                 assert subscriber.last_update_log_index == 0
@@ -176,7 +174,7 @@ class TestSubscribers:
 class TestLinearizableReads:
     def test_a_read_index(self, clients: Clients, peers: list[ZmqRaft], urls: list[str]) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 index = await client.request_update(None, b"data")
                 assert await client.read_index() == index
                 assert [await client.read_index() for _ in range(20)] == [index] * 20
@@ -189,7 +187,7 @@ class TestLinearizableReads:
 
     def test_entries(self, clients: Clients, urls: list[str]) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
                 for number in range(20):
                     last = await client.request_update(None, b"%d" % number)
@@ -205,7 +203,7 @@ class TestLinearizableReads:
     def test_a_peer_that_does_not_lead(self, clients: Clients, peers: list[ZmqRaft]) -> None:
         async def scenario() -> None:
             leader = leader_of(peers)
-            async with clients.ZmqRaftPeerClient(follower_of(peers).url, secret=SECRET, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftPeerClient(follower_of(peers).url, secret=SECRET, timeout=LONG_S) as client:
                 for _ in range(2):
                     with pytest.raises(NotLeaderError) as caught:
                         await client.read_index()
@@ -224,7 +222,7 @@ class TestLinearizableReads:
                 others.leader = "2"
                 if answer is not None:
                     others["2"].script[CAPABILITIES] = lambda _: [answer]
-                async with clients.ZmqRaftClient(others["1"].url, secret=SECRET, deadline_s=LONG_S) as client:
+                async with clients.ZmqRaftClient(others["1"].url, secret=SECRET, timeout=LONG_S) as client:
                     with pytest.raises(NotSupportedError):
                         await client.read_index()
                     with pytest.raises(NotSupportedError):
@@ -240,9 +238,7 @@ class TestLinearizableReads:
                 others["1"].script[CAPABILITIES] = lambda _: [Protocols.CAPABILITIES.encode_response(65536, True)]
                 others["1"].script[READ_INDEX] = lambda _: [Protocols.READ_INDEX.encode_response(30)]
                 others.fill(10)
-                async with clients.ZmqRaftClient(
-                    others.urls, secret=SECRET, deadline_s=LONG_S, timeout_ms=50
-                ) as client:
+                async with clients.ZmqRaftClient(others.urls, secret=SECRET, timeout=LONG_S, timeout_ms=50) as client:
                     read: list[Any] = []
                     reading = asyncio.ensure_future(drain(client.request_entries(linearizable=True), read))
                     while others["1"].count(b"<") < 3:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from support.both_clients import Clients
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.protocol import new_request_id
 
@@ -46,7 +46,7 @@ async def follow(subscriber: Any) -> list[bytes]:
     received: list[bytes] = []
     previous = subscriber.last_index
     while not received or received[-1] != END:
-        entry = await subscriber.get(PATIENCE_S)
+        entry = await subscriber.get(WAIT_TIMEOUT_S)
         assert entry.index == previous + 1
         previous = entry.index
         received += [entry.data] * entry.is_state
@@ -88,8 +88,8 @@ def test_no_update_is_lost_or_doubled_and_subscribers_see_them_all(
         written: dict[bytes, int] = {}
         disturbed = asyncio.Event()
         async with (
-            clients.ZmqRaftClient(urls, secret=SECRET, deadline_s=PATIENCE_S) as client,
-            clients.ZmqRaftClient(urls[::-1], secret=SECRET, deadline_s=PATIENCE_S) as other,
+            clients.ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
+            clients.ZmqRaftClient(urls[::-1], secret=SECRET, timeout=WAIT_TIMEOUT_S) as other,
             contextlib.AsyncExitStack() as stack,
         ):
             before = await client.request_update(None, b"before")

@@ -46,7 +46,7 @@ def with_client(clients: Clients, peers: FakePeers, scenario: Scenario, **option
     """Run a scenario with a client of the cluster."""
 
     async def run() -> None:
-        async with clients.ZmqRaftClient(peers.urls, secret=SECRET, **{"deadline_s": LONG_S, **options}) as client:
+        async with clients.ZmqRaftClient(peers.urls, secret=SECRET, **{"timeout": LONG_S, **options}) as client:
             await scenario(client)
 
     clients.run(run())
@@ -83,7 +83,7 @@ class TestLeaders:
     def test_dead_and_silent_peers_are_passed_over(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             urls = [f"tcp://127.0.0.1:{free_ports(1)[0]}", scripted["2"].url, scripted["3"].url]
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout_ms=100, deadline_s=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout_ms=100, timeout=LONG_S) as client:
                 assert await client.request_update(None, b"data") == 1
 
         scripted.leader = "3"
@@ -120,7 +120,7 @@ class TestManyInOneMessage:
             assert [await future for future in futures] == list(range(2001, 2101))
             await nothing_left(client)
 
-        scripted.is_ours = True
+        scripted.is_zmqraft = True
         with_client(clients, scripted, scenario)
 
     def test_each_is_sent_by_itself_if_the_leader_knows_some(self, clients: Clients, scripted: FakePeers) -> None:
@@ -137,7 +137,7 @@ class TestManyInOneMessage:
             assert len(scripted.log) == 20
             await nothing_left(client)
 
-        scripted.is_ours = True
+        scripted.is_zmqraft = True
         with_client(clients, scripted, scenario)
 
     def test_one_that_is_refused_fails_alone(self, clients: Clients, scripted: FakePeers) -> None:
@@ -156,7 +156,7 @@ class TestManyInOneMessage:
                 await stream.__anext__()
             await nothing_left(client)
 
-        scripted.is_ours = True
+        scripted.is_zmqraft = True
         scripted["1"].script[b"="] = answer
         scripted["1"].script[b"zmqraft.updates"] = lambda _: [Protocols.UPDATES.encode_response(False)]
         with_client(clients, scripted, scenario)
@@ -174,7 +174,7 @@ class TestManyInOneMessage:
             assert [entry.data for entry in scripted.log] == [b"%d" % each for each in range(10) if each != 3]
             await nothing_left(client)
 
-        scripted.is_ours = True
+        scripted.is_zmqraft = True
         for message_type in (b"=", b"zmqraft.updates"):
             scripted["1"].script[message_type] = lambda _: []
         with_client(clients, scripted, scenario)
@@ -193,15 +193,15 @@ class TestManyInOneMessage:
                 future.cancel()
             await nothing_left(client)
 
-        scripted.is_ours = scripted["1"].silent = True
+        scripted.is_zmqraft = scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
     def test_each_has_its_own_deadline(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             ids = [new_request_id() for _ in range(4)]
             futures = [
-                await client.submit_update(b"data", request_id=each, deadline_s=deadline_s)
-                for each, deadline_s in zip(ids, (SHORT_S, SHORT_S, LONG_S, LONG_S), strict=True)
+                await client.submit_update(b"data", request_id=each, timeout=timeout)
+                for each, timeout in zip(ids, (SHORT_S, SHORT_S, LONG_S, LONG_S), strict=True)
             ]
             for request_id, future in zip(ids[:2], futures[:2], strict=True):
                 with pytest.raises(RequestTimeoutError, match=request_id.hex()):
@@ -210,7 +210,7 @@ class TestManyInOneMessage:
             assert [await future for future in futures[2:]] == [1, 2]
             await nothing_left(client)
 
-        scripted.is_ours = scripted["1"].silent = True
+        scripted.is_zmqraft = scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
 
@@ -235,13 +235,13 @@ class TestLimits:
 
         for peer in scripted.peers.values():
             peer.silent = True
-        with_client(clients, scripted, scenario, deadline_s=SHORT_S)
+        with_client(clients, scripted, scenario, timeout=SHORT_S)
 
     def test_an_update_waits_for_room(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             futures = [await client.submit_update(data) for data in numbers(10)]
             with pytest.raises(RequestTimeoutError, match=r"not sent: 10 updates"):
-                await client.submit_update(b"too much", deadline_s=SHORT_S)
+                await client.submit_update(b"too much", timeout=SHORT_S)
             waiting = asyncio.ensure_future(client.request_update(None, b"waits"))
             await asyncio.sleep(0)
             scripted["1"].silent = False
@@ -272,7 +272,7 @@ class TestLimits:
                 (await client.submit_update(b"data")).cancel()
             for _ in range(3):
                 with pytest.raises(RequestTimeoutError):
-                    await client.request_update(None, b"data", deadline_s=0.05)
+                    await client.request_update(None, b"data", timeout=0.05)
             scripted["1"].silent = False
             scripted["1"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, ABSENT)]
             for _ in range(3):
@@ -404,7 +404,7 @@ class TestOtherRequests:
 
     def test_the_protocol_socket(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            async with clients.ZmqProtocolSocket(scripted["2"].url, secret="secret", deadline_s=LONG_S) as one:
+            async with clients.ZmqProtocolSocket(scripted["2"].url, secret="secret", timeout=LONG_S) as one:
                 assert (await one.request(Protocols.REQUEST_CONFIG))[:2] == (False, "1")
 
         clients.run(scenario())
@@ -502,7 +502,7 @@ class TestEntries:
 class TestSubscribers:
     def follow(self, clients: Clients, peers: FakePeers, scenario: Scenario, **options: Any) -> None:
         async def run() -> None:
-            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, deadline_s=LONG_S, **options) as subscriber:
+            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, timeout=LONG_S, **options) as subscriber:
                 await scenario(subscriber)
 
         clients.run(run())

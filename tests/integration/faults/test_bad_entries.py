@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from support import totals
-from support.command import PATIENCE_S, run_command, started_program
+from support.command import WAIT_TIMEOUT_S, run_command, started_program
 from support.local_cluster import wait_for
 from support.process_cluster import PeerProcess, ProcessCluster
 
@@ -44,7 +44,7 @@ class TotalsCluster(ProcessCluster):
         states = []
         for peer_id in self.ids:
             with self.peer_client(peer_id) as client:
-                states.append(json.loads(client.request_message(totals.MESSAGE, deadline_s=PATIENCE_S)[0]))
+                states.append(json.loads(client.request_message(totals.MESSAGE, timeout=WAIT_TIMEOUT_S)[0]))
         return states
 
 
@@ -54,7 +54,7 @@ def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Pat
         cluster.start()
         client = cluster.client()
         updates = [client.submit_update(b"%d" % number) for number in range(1, 101)]
-        cluster.wait_until_all_have(max(update.result(PATIENCE_S) for update in updates))
+        cluster.wait_until_all_have(max(update.result(WAIT_TIMEOUT_S) for update in updates))
         bad = client.submit_update(BAD)
         cluster.wait_until_a_majority_fails()
         named: set[str] = set()
@@ -74,7 +74,7 @@ def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Pat
             assert result.returncode == 0, result
             assert f"entry {index} (type STATE, request id ".encode() in result.stderr
         cluster.start()
-        assert bad.result(PATIENCE_S) == int(index)
+        assert bad.result(WAIT_TIMEOUT_S) == int(index)
         last = client.request_update(None, b"1000")
         cluster.wait_until_all_have(last)
         assert cluster.states() == [[sum(range(101)) + 1000, last]] * 3

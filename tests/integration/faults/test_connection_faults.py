@@ -19,7 +19,7 @@ import pytest
 import zmq
 
 from support.both_clients import Clients
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.doctor import look
@@ -75,7 +75,7 @@ def settings_of(directory: Path, *urls: str, **changes: Any) -> Settings:
 @contextlib.contextmanager
 def router_at(url: str) -> Iterator[zmq.Socket[bytes]]:
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
-        router.linger, router.rcvtimeo = 0, int(PATIENCE_S * 1000)
+        router.linger, router.rcvtimeo = 0, int(WAIT_TIMEOUT_S * 1000)
         router.bind(url)
         yield router
 
@@ -222,7 +222,7 @@ def test_a_handshake_may_take_longer_than_the_timeout(tmp_path: Path) -> None:
             serving(SlowLink(int(place.rpartition(":")[2]), delay_s=0.15)) as url,
             ZmqRaftClient(f"{url}?{key}", secret=SECRET, keys=peer.settings.keys) as client,
         ):
-            assert client.request_update(None, b"x", deadline_s=PATIENCE_S)
+            assert client.request_update(None, b"x", timeout=WAIT_TIMEOUT_S)
 
 
 def test_a_large_entry_crosses_a_slow_link_once(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_a_large_entry_crosses_a_slow_link_once(tmp_path: Path) -> None:
         broadcast = BroadcastSettings(url=pub_url, bind=f"tcp://127.0.0.1:{pub.port}")
         with (
             build_peer(settings_of(tmp_path, url, router_bind=f"tcp://127.0.0.1:{rpc.port}", broadcast=broadcast)),
-            ZmqRaftClient(url, secret=SECRET, deadline_s=PATIENCE_S) as client,
+            ZmqRaftClient(url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
             ZmqRaftSubscriber(url, secret=SECRET) as subscriber,
         ):
             pulses: list[int] = []
@@ -247,9 +247,9 @@ def test_a_large_value_reaches_clients_and_observers_once(tmp_path: Path) -> Non
     link, observed = SlowLink(*free_ports(1)), KeyValue()
     with (
         serving(link) as url,
-        Peer("a", {"a": url}, KeyValue(), data=tmp_path, secret="s", bind=f"127.0.0.1:{link.port}"),
+        Peer("a", {"a": url}, KeyValue(), data_dir=tmp_path, secret="s", bind=f"127.0.0.1:{link.port}"),
         Observer({"a": url}, observed, secret="s"),
-        Client([url], secret="s", deadline_s=PATIENCE_S) as client,
+        Client([url], secret="s", timeout=WAIT_TIMEOUT_S) as client,
     ):
         client.apply(KeyValue.put, "key", bytes(LARGE))
         assert client.query(KeyValue.get, "key") == bytes(LARGE)
@@ -263,7 +263,7 @@ def test_errors_report_what_was_observed(dns: Resolver, client_type: Any, caplog
 
     def problem(client: ZmqRaftClient) -> str:
         with pytest.raises(RequestTimeoutError) as raised:
-            client.request_config(deadline_s=0.7)
+            client.request_config(timeout=0.7)
         return str(raised.value.problem)
 
     with serving(socket.socket.close) as hanging_up, router_at(silent):
@@ -283,7 +283,7 @@ def test_doctor_reports_a_member_that_cannot_reach_another(tmp_path: Path, dns: 
     with contextlib.ExitStack() as stack:
         peers = [stack.enter_context(build_peer(each)) for each in settings]
         for peer in peers:
-            peer.update(b"x").result(PATIENCE_S)
+            peer.update(b"x").result(WAIT_TIMEOUT_S)
         peers[0].close()
         real = Settings._link_url
 
@@ -292,6 +292,6 @@ def test_doctor_reports_a_member_that_cannot_reach_another(tmp_path: Path, dns: 
 
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
         stack.enter_context(build_peer(settings[0]))
-        address = ClusterAddress((peers[1].url,), SECRET, PATIENCE_S)
+        address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         wanted = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
         wait_for(lambda: any(wanted in each.wrong for each in examine(look(address))), "the finding")

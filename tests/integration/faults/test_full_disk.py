@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S, run_command
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
 from support.loop_file_system import mounted
 from support.process_cluster import ProcessCluster, Writer
@@ -37,7 +37,7 @@ def refusal(client: ZmqRaftClient) -> str:
 
     def is_refused() -> bool:
         try:
-            client.request_update(None, b"x" * 1000, deadline_s=PATIENCE_S)
+            client.request_update(None, b"x" * 1000, timeout=WAIT_TIMEOUT_S)
         except DiskFullError as error:
             reasons.append(str(error))
         return bool(reasons)

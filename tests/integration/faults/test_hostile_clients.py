@@ -13,7 +13,7 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.floods import FLOODS
 from support.local_cluster import wait_for
 from support.process import resident_kib
@@ -46,7 +46,7 @@ def test_idle_connections_do_not_stop_a_cluster(tmp_path: Path) -> None:
         client.request_update(None, b"before")
         for port in cluster.ports.values():
             for _ in range(DESCRIPTORS + 50):
-                stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE_S))
+                stack.enter_context(socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S))
         # The second client needs a new connection.
         for each in (client, cluster.client()):
             assert len(list(each.request_updates(b"%d" % number for number in range(300)))) == 300
@@ -74,7 +74,7 @@ def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) ->
         def attack(count: int) -> int:
             """Return the memory of the peer after so many connections, with updates in between."""
             for number in range(count):
-                connection = socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+                connection = socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)
                 connection.sendall((b"", greeting, greeting + random.randbytes(300))[number % 3])
                 if number % 3 == 0:
                     stack.enter_context(connection)

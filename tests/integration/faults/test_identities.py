@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, free_ports, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
 from support.local_cluster import wait_for
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
@@ -58,18 +58,18 @@ def test_clients_and_peers_stay_with_their_cluster(peers: Peers) -> None:
     wait_for(lambda: two.engine.cluster_id and three.engine.cluster_id, "the bootstrap")
     one.close()
     with ZmqRaftClient([peers.urls[peer_id] for peer_id in "231"], secret=SECRET) as client:
-        client.request_update(None, b"first", deadline_s=PATIENCE_S)
+        client.request_update(None, b"first", timeout=WAIT_TIMEOUT_S)
         alone = peers.start("1", members="1", folder="alone")
         wait_for(lambda: alone.state == "leader", "the other cluster")
         wait_for(lambda: any(peers.has_said(each, "another cluster") for each in "23"), "a warning of the others")
         two.close()
         with pytest.raises(RequestTimeoutError):
-            client.request_update(None, b"second", deadline_s=WRONG_S)
+            client.request_update(None, b"second", timeout=WRONG_S)
         with pytest.raises(RequestTimeoutError):
-            three.update(b"through a peer", deadline_s=WRONG_S).result()
+            three.update(b"through a peer", timeout=WRONG_S).result()
         peers.start("2")
-        client.request_update(None, b"third", deadline_s=PATIENCE_S)
-        three.update(b"through a peer", deadline_s=PATIENCE_S).result()
+        client.request_update(None, b"third", timeout=WAIT_TIMEOUT_S)
+        three.update(b"through a peer", timeout=WAIT_TIMEOUT_S).result()
 
 
 def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
@@ -104,7 +104,7 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
 
 def test_a_copy_of_a_data_directory(peers: Peers, tmp_path: Path) -> None:
     first, _, copied = (peers.start(peer_id) for peer_id in "123")
-    first.update(b"x").result(PATIENCE_S)
+    first.update(b"x").result(WAIT_TIMEOUT_S)
     wait_for(lambda: copied.is_admitted, "the bootstrap")
     copied.close()
     shutil.copytree(tmp_path / "data/3", tmp_path / "copy/data/3")

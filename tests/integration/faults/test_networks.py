@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from support.applications import Applications
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.namespaces import PORT, Connection, NamespaceNetwork
 
@@ -65,7 +65,7 @@ def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stac
     apps.wait([y], "status()")
     majority = apps.peers.keys() - {leader, x}
     cut = network.block([way for one in (leader, x) for other in majority for way in ((one, other), (other, one))])
-    assert not apps.put(leader, "minority", timeout_s=2), "two of five peers committed a write"
+    assert not apps.put(leader, "minority", timeout=2), "two of five peers committed a write"
     assert apps.put(y, "majority")
     cut.lift()
     apps.wait("abcde", "'majority' in kv")
@@ -80,7 +80,7 @@ def test_a_silent_resolver_does_not_stall_established_connections(
         apps.kill(gone)
         wait_for(lambda: any(network.resolver.dropped[node] for node in alive), "a query for the dead peer")
         # If each write waited for a query to time out, these would take longer than they may.
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         for _ in range(25):
             apps.settle()
             assert time.monotonic() < deadline
@@ -140,7 +140,7 @@ def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: Ap
     for behind in ({peers[-1]}, set(peers)):
         dead = {each for each in connections_between(network, peers) if behind & {each.source, each.target}}
         network.forget(dead)
-        assert apps.put(peers[-1], "after", timeout_s=RECONNECT_S)
+        assert apps.put(peers[-1], "after", timeout=RECONNECT_S)
         wait_until_closed(network, dead)
 
 
@@ -151,7 +151,7 @@ def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps
     network.forget(dead)
     wait_until_closed(network, dead)
     apps.kill(leader)
-    assert apps.put(followers[0], "after", timeout_s=RECONNECT_S)
+    assert apps.put(followers[0], "after", timeout=RECONNECT_S)
 
 
 def test_observers_clients_and_subscribers_replace_dead_connections(
@@ -209,7 +209,7 @@ def assert_copies(apps: Applications, nodes: list[str], copies: int, transfer: C
 
 def put_large(apps: Applications, node: str) -> None:
     """Write a value that cannot be compressed, and wait until all peers have it."""
-    index = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {PATIENCE_S})")
+    index = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {WAIT_TIMEOUT_S})")
     assert index, "the large value was not acknowledged"
     apps.wait("abc", f"status()['lastApplied'] >= {index}")
 

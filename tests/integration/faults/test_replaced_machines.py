@@ -29,7 +29,7 @@ def test_a_wiped_peer_does_not_vote_until_it_has_recovered(apps: Applications) -
     apps.wipe("b")
     apps.launch("b", "c")
     apps.wait("bc", "status()")
-    assert not apps.put("c", "other", timeout_s=REFUSED_S), "b and c elected a leader that lacks a committed write"
+    assert not apps.put("c", "other", timeout=REFUSED_S), "b and c elected a leader that lacks a committed write"
     apps.wait("b", "[status()['admission'][key] for key in ('state', 'waitingFor')] == ['recovering', ['a']]")
 
     apps.launch("a")
@@ -47,7 +47,7 @@ def test_editing_the_peer_list_grows_the_cluster(apps: Applications, has_keys: b
     apps.launch("b", "c")
     apps.wait("bc", "status()")
     # A learner may already forward writes to a, but b and c must not commit any by themselves.
-    if apps.put("b", "early", timeout_s=REFUSED_S):
+    if apps.put("b", "early", timeout=REFUSED_S):
         assert apps.evaluate("b", "kv.get('seat')") == "sold", "b and c formed a second cluster"
     assert apps.evaluate("a", "len(status()['peers'])") == 1
 

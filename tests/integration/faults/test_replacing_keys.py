@@ -8,7 +8,7 @@ import time
 from concurrent.futures import Future, wait
 from pathlib import Path
 
-from support.command import PATIENCE_S, free_ports, run_command
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.cli.keys import create_key
@@ -27,7 +27,7 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         urls = list(cluster.urls.values())
         self._client = ZmqRaftClient(
-            urls, secret=SECRET, keys=cluster.keys / key, deadline_s=PATIENCE_S, heartbeat_ms=500
+            urls, secret=SECRET, keys=cluster.keys / key, timeout=WAIT_TIMEOUT_S, heartbeat_ms=500
         )
         self._ending = threading.Event()
         self._updates: list[Future[int]] = []
@@ -44,8 +44,8 @@ class Load(threading.Thread):
 
     def __exit__(self, *error: object) -> None:
         self._ending.set()
-        self.join(PATIENCE_S)
-        wait(self._updates, 2 * PATIENCE_S)
+        self.join(WAIT_TIMEOUT_S)
+        wait(self._updates, 2 * WAIT_TIMEOUT_S)
         self._client.close()
         self.check()
 
@@ -75,7 +75,7 @@ def forget(keys: Path, name: str) -> None:
 
 def tell_addresses(cluster: ProcessCluster, admin: str) -> None:
     """Tell the cluster the addresses in its configuration file."""
-    arguments = ("--addresses", "--timeout", str(PATIENCE_S), "--keys", cluster.keys / admin)
+    arguments = ("--addresses", "--timeout", str(WAIT_TIMEOUT_S), "--keys", cluster.keys / admin)
     result = run_command("config", "-c", cluster.config, *arguments)
     assert result.returncode == 0, result.stderr.decode()
 

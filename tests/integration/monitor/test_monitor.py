@@ -21,8 +21,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft
-from support.command import PATIENCE_S, free_ports, running_peer, write_config
-from support.local_cluster import PATIENT, admitted, cluster_settings, running_cluster, wait_for
+from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
+from support.local_cluster import RELAXED_TIMEOUTS, admitted, cluster_settings, running_cluster, wait_for
 from zmqraft import Replicated, command
 from zmqraft.monitor import PeerCollector
 from zmqraft.monitor import source as source_module
@@ -39,7 +39,7 @@ ROOT = Path(__file__).parents[3]
 def get(url: str) -> tuple[int, str]:
     """Return the status and the text of a page."""
     try:
-        with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -65,10 +65,10 @@ def values(text: str) -> dict[str, float]:
 
 
 def test_prometheus_reads_the_metrics_of_a_leader_and_of_a_follower(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3, **PATIENT) as peers:
-        index = peers[0].update(b"data").result(PATIENCE_S) or peers[0].commit_index
+    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
+        index = peers[0].update(b"data").result(WAIT_TIMEOUT_S) or peers[0].commit_index
         for peer in peers:
-            peer.wait_applied(index).result(PATIENCE_S)
+            peer.wait_applied(index).result(WAIT_TIMEOUT_S)
             with served(lambda peer=peer: peer) as url:  # type: ignore[misc]
                 status, text = get(f"{url}/metrics")
             assert status == 200
@@ -98,7 +98,7 @@ def test_the_peer_that_knows_best_explains_each_change_of_the_leader() -> None:
 
 def test_every_metric_is_described(tmp_path: Path) -> None:
     text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
-    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data=tmp_path, secret="") as peer:
+    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data_dir=tmp_path, secret="") as peer:
         names = {family.name for family in PeerCollector(peer).collect()}
     described = {
         line.split("`")[1].removesuffix("_total") for line in text.splitlines() if line.startswith("| `zmqraft_")
@@ -119,7 +119,7 @@ class Purse(Replicated):
 
 def test_commands_are_counted_by_name_and_outcome(tmp_path: Path) -> None:
     purse, registry = Purse(), CollectorRegistry()
-    peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data=tmp_path, secret="")
+    peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data_dir=tmp_path, secret="")
     registry.register(PeerCollector(peer))
     assert registry.get_sample_value("zmqraft_up", {"peer": "a"}) == 0
     with peer:
@@ -149,7 +149,7 @@ def test_a_peer_that_hangs_or_has_stopped_does_not_live(tmp_path: Path, monkeypa
     monkeypatch.setattr(source_module, "_PATIENCE", 0.1)
     end = threading.Event()
     with running_cluster(tmp_path, 1) as peers, served(lambda: peers[0]) as url:
-        peers[0].call_soon(lambda: end.wait(PATIENCE_S) and None)
+        peers[0].call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
         wait_for(lambda: get(f"{url}/livez")[0] == 503, "a peer that hangs")
         assert "perhaps its disk hangs" in get(f"{url}/livez")[1]
         assert values(get(f"{url}/metrics")[1]) == {"zmqraft_up": 0}
@@ -170,8 +170,8 @@ def test_the_command_serves_the_monitor(tmp_path: Path) -> None:
 def test_any_worker_tells_the_metrics_of_the_one_that_is_the_peer(tmp_path: Path) -> None:
     purses, peers = [Purse(), Purse()], {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     with (
-        zmqraft.Peer("a", peers, purses[0], data=tmp_path, secret="") as first,
-        zmqraft.Peer("a", peers, purses[1], data=tmp_path, secret="") as second,
+        zmqraft.Peer("a", peers, purses[0], data_dir=tmp_path, secret="") as first,
+        zmqraft.Peer("a", peers, purses[1], data_dir=tmp_path, secret="") as second,
         served(lambda: second) as url,
     ):
         first.apply(purses[0].pay)
@@ -192,7 +192,7 @@ def test_the_monitor_of_zmq_raft_finds_the_other_members(tmp_path: Path) -> None
         assert json.loads(get(f"{url}/status")[1]) == {"peers": [list(peer) for peer in settings[0].peer_urls]}
         assert json.loads(get(f"{url}/peer?id=2")[1]) == {"id": "2", "url": www.url}
         assert [get(f"{url}/peer{query}")[0] for query in ("?id=1", "?id=x", "")] == [503, 404, 400]
-        with urllib.request.urlopen(f"{url}/monitor", timeout=PATIENCE_S) as response:
+        with urllib.request.urlopen(f"{url}/monitor", timeout=WAIT_TIMEOUT_S) as response:
             assert response.headers["Access-Control-Allow-Origin"] == "*"
             lines = [response.readline().decode() for _ in range(3)]
         assert lines[:2] == ["retry: 2000\n", "id: 1\n"]
@@ -200,7 +200,7 @@ def test_the_monitor_of_zmq_raft_finds_the_other_members(tmp_path: Path) -> None
 
 
 def first_event(url: str, containing: bytes) -> Any:
-    with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+    with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
         lines = (response.readline() for _ in range(100))
         return json.loads(next(line for line in lines if containing in line).removeprefix(b"data:"))
 
@@ -210,7 +210,7 @@ def test_viewers_are_limited_and_share_their_sockets(tmp_path: Path) -> None:
 
         def view() -> Any:
             try:
-                return viewers.enter_context(urllib.request.urlopen(f"{url}/cluster", timeout=PATIENCE_S))
+                return viewers.enter_context(urllib.request.urlopen(f"{url}/cluster", timeout=WAIT_TIMEOUT_S))
             except urllib.error.HTTPError as error:
                 return viewers.enter_context(error)
 
@@ -227,14 +227,14 @@ def test_viewers_are_limited_and_share_their_sockets(tmp_path: Path) -> None:
 def test_idle_connections_are_evicted() -> None:
     with served(lambda: None) as url, contextlib.ExitStack() as stack:
         address = ("127.0.0.1", int(url.rpartition(":")[2]))
-        idle = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(130)]
+        idle = [stack.enter_context(socket.create_connection(address, WAIT_TIMEOUT_S)) for _ in range(130)]
         assert get(f"{url}/livez")[0] == 200
         assert idle[0].recv(1) == b""
 
 
 def test_events_contain_no_client_addresses(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
-        peer.update(b"data").result(PATIENCE_S)
+        peer.update(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
             event = json.dumps(first_event(f"{url}/{path}", b"Leader"))
             assert not re.search(r"127\.0\.0\.1|exposed|clusterId", event)
@@ -245,13 +245,13 @@ def promtool(*arguments: str | Path, text: str = "") -> None:
     if (tool := shutil.which("promtool")) is None:
         pytest.skip("promtool is not installed (Debian: prometheus)")
     result = subprocess.run(
-        [tool, *arguments], input=text, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        [tool, *arguments], input=text, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False
     )
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_prometheus_likes_the_metrics(tmp_path: Path) -> None:
-    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data=tmp_path, secret="") as peer:
+    with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data_dir=tmp_path, secret="") as peer:
         registry = CollectorRegistry()
         registry.register(PeerCollector(peer))
         promtool("check", "metrics", text=generate_latest(registry).decode())

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from support.browser import CHROMIUM, Page, open_page
-from support.command import PATIENCE_S, free_ports, running_peer, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
 from support.local_cluster import admitted, wait_for
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.server.config.loading import load_settings
@@ -44,7 +44,7 @@ def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             return stack.enter_context(running_peer(config, *options, "--log-level=error", peer_id))
 
         peers = {peer_id: start(peer_id) for peer_id in "abc"}
-        client = stack.enter_context(ZmqRaftClient(list(urls.values()), secret="page", deadline_s=PATIENCE_S))
+        client = stack.enter_context(ZmqRaftClient(list(urls.values()), secret="page", timeout=WAIT_TIMEOUT_S))
         client.request_update(None, b"data")
         with ZmqRaftSubscriber(list(urls.values()), secret="page", consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")

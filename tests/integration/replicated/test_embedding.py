@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import zmq
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import key_of_peer, running_cluster, wait_for
 from support.process import run_python
 from zmqraft import KeyValue, Peer
@@ -21,14 +21,14 @@ from zmqraft.monitor.source import Source
 def test_nobody_listens_at_the_advertised_address(tmp_path: Path, has_keys: bool) -> None:
     public, bound = free_ports(2)
     url, stores = f"tcp://127.0.0.1:{public}", [KeyValue(), KeyValue()]
-    options: dict[str, Any] = {"data": tmp_path / "data", "secret": "", "wait": False, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path / "data", "secret": "", "wait": False, "timeout": WAIT_TIMEOUT_S}
     if has_keys:
         options["keys"] = tmp_path / "keys" / "a"
         url += f"?key={key_of_peer(options['keys']).public}"
 
     async def monitored_leader(source: Source) -> str | None:
         async with source.connect("a", url) as client:
-            return (await client.request_log_info(deadline_s=PATIENCE_S)).leader_id
+            return (await client.request_log_info(timeout=WAIT_TIMEOUT_S)).leader_id
 
     active, standby = (Peer("a", {"a": url}, store, bind=f"0.0.0.0:{bound}", **options) for store in stores)
     with active, standby:
@@ -46,7 +46,7 @@ def test_the_global_context_and_random_generator_belong_to_the_application(tmp_p
 import random, zmq
 from zmqraft import Peer
 state, context = random.getstate(), zmq.Context.instance()
-with Peer("a", {{"a": "127.0.0.1:{free_ports(1)[0]}"}}, [], data={str(tmp_path)!r}, secret="") as peer:
+with Peer("a", {{"a": "127.0.0.1:{free_ports(1)[0]}"}}, [], data_dir={str(tmp_path)!r}, secret="") as peer:
     context.term()
     peer.refresh()
 print(random.getstate() == state)
@@ -68,4 +68,4 @@ def test_a_failure_to_open_a_socket_is_transient(tmp_path: Path, monkeypatch: py
             patch.setattr(zmq.Context, "socket", fail)
             update = peer.update(b"data")
             wait_for(lambda: failures, "a failure")
-        update.result(PATIENCE_S)
+        update.result(WAIT_TIMEOUT_S)

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.replicas import Cluster
 from zmqraft import CommandError, KeyValue, Peer
 from zmqraft.asyncio import Peer as AsyncPeer
@@ -56,13 +56,13 @@ def test_wrong_values(cluster: Cluster, arguments: tuple[Any, Any]) -> None:
 
 def test_expiry(cluster: Cluster) -> None:
     for _ in range(2000):
-        cluster.call("KeyValue.put", "renewed", 1, ttl_s=5)
-    cluster.call("KeyValue.put", "short", 1, ttl_s=1)
-    cluster.call("KeyValue.put", "kept", 1, ttl_s=1)
+        cluster.call("KeyValue.put", "renewed", 1, ttl=5)
+    cluster.call("KeyValue.put", "short", 1, ttl=1)
+    cluster.call("KeyValue.put", "kept", 1, ttl=1)
     cluster.call("KeyValue.put", "kept", 2)
-    revision = cluster.call("KeyValue.put", "longer", 1, ttl_s=1)
-    assert cluster.call("KeyValue.renew", "longer", ttl_s=5, revision=revision)
-    assert not cluster.call("KeyValue.renew", "longer", ttl_s=1, revision=revision - 1)
+    revision = cluster.call("KeyValue.put", "longer", 1, ttl=1)
+    assert cluster.call("KeyValue.renew", "longer", ttl=5, revision=revision)
+    assert not cluster.call("KeyValue.renew", "longer", ttl=1, revision=revision - 1)
     cluster.time_us += 2_000_000
     cluster.own("expire")
     assert store_of(cluster).items() == {"renewed": 1, "kept": 2, "longer": 1}
@@ -143,14 +143,14 @@ def test_a_watch_goes_on_with_the_state_of_a_recovered_cluster() -> None:
 def test_watching(tmp_path: Path) -> None:
     store = KeyValue()
     peers = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-    with Peer("a", peers, store, data=tmp_path, secret="x", deadline_s=PATIENCE_S) as peer:
+    with Peer("a", peers, store, data_dir=tmp_path, secret="x", timeout=WAIT_TIMEOUT_S) as peer:
         revision = peer.apply(store.put, "services/1", "here")
         peer.apply(store.put, "other", 1)
         watch = store.watch(peer, "services/")
         assert next(watch) == Change("services/1", "here", revision)
-        peer.apply(store.put, "services/2", "there", ttl_s=0.1)
+        peer.apply(store.put, "services/2", "there", ttl=0.1)
         assert [next(watch).value, next(watch).value] == ["there", None]
-        with store.keep(peer, "services/3", "kept", ttl_s=0.3):
+        with store.keep(peer, "services/3", "kept", ttl=0.3):
             assert next(watch).value == "kept"
             peer.apply(store.delete, "services/3")
             # The program sets it again.
@@ -168,16 +168,16 @@ def test_a_kept_value_survives_a_refusal() -> None:
             raise CommandError("some members of the cluster do not know it yet")
         return 1
 
-    peer = SimpleNamespace(apply=apply, options=lambda deadline_s: peer)
-    with KeyValue().keep(cast(Any, peer), "key", "value", ttl_s=0.01):
-        assert [calls.get(timeout=PATIENCE_S) for _ in range(3)] == ["put", "renew", "renew"]
+    peer = SimpleNamespace(apply=apply, options=lambda timeout: peer)
+    with KeyValue().keep(cast(Any, peer), "key", "value", ttl=0.01):
+        assert [calls.get(timeout=WAIT_TIMEOUT_S) for _ in range(3)] == ["put", "renew", "renew"]
 
 
 def test_watching_with_asyncio(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = KeyValue()
         peers = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-        async with AsyncPeer("a", peers, store, data=tmp_path, secret="x", deadline_s=PATIENCE_S) as peer:
+        async with AsyncPeer("a", peers, store, data_dir=tmp_path, secret="x", timeout=WAIT_TIMEOUT_S) as peer:
             await peer.apply(store.put, "a", 1)
             values = []
             async for change in store.watch(peer):
@@ -186,7 +186,7 @@ def test_watching_with_asyncio(tmp_path: Path) -> None:
                     break
                 await peer.apply(store.put, "a", len(values) + 1)
             assert values == [1, 2, 3]
-            async with store.keep(peer, "b", "kept", ttl_s=0.3):
+            async with store.keep(peer, "b", "kept", ttl=0.3):
                 await peer.apply(store.delete, "b")
                 async for change in store.watch(peer, "b"):
                     assert change.value == "kept"

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.replicas import TRICKS, Counter, Item, Shop
 from zmqraft import Client, Observer, Peer, Replicated, command, query
 from zmqraft.asyncio import Peer as AsyncPeer
@@ -21,7 +21,7 @@ URLS = {"a": "127.0.0.1:8047"}
 
 
 def new_peer(*arguments: Any, **options: Any) -> Peer:
-    return Peer(*arguments, **{"data": "never used", "secret": "sekret", "deadline_s": PATIENCE_S, **options})
+    return Peer(*arguments, **{"data_dir": "never used", "secret": "sekret", "timeout": WAIT_TIMEOUT_S, **options})
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def new_peer(*arguments: Any, **options: Any) -> Peer:
         (lambda: new_peer("a", URLS, {"x.y": Counter()}), "must be a text without periods"),
         (lambda: new_peer("a", Counter(), URLS), r"must be a dict of their ids and addresses, like \{'a': "),
         (lambda: new_peer("b", URLS, Counter()), r"'b' is not in the list of peers \(a\)"),
-        (lambda: new_peer("a", URLS, Counter(), deadline_s="3"), "must be a positive number of seconds, not '3'"),
+        (lambda: new_peer("a", URLS, Counter(), timeout="3"), "must be a positive number of seconds, not '3'"),
         (lambda: Observer({}, Counter(), secret="sekret"), r"must be a dict .*, not \{\}"),
         (lambda: Client([], secret="sekret"), "needs the url of at least one peer"),
     ],
@@ -71,7 +71,7 @@ def test_writing_a_class(create: Callable[[], object], message: str) -> None:
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     urls = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-    with new_peer("a", urls, SHOP, data=tmp_path_factory.mktemp("misuse")) as peer:
+    with new_peer("a", urls, SHOP, data_dir=tmp_path_factory.mktemp("misuse")) as peer:
         yield peer
 
 
@@ -92,9 +92,9 @@ SHOP = Shop()
         (lambda peer: peer.apply(SHOP.call, "apply"), "to run another command, call it like an ordinary method"),
         (lambda peer: peer.apply(SHOP.call, "refresh"), "a command cannot use the peer"),
         (lambda peer: next(peer.changes(Shop())), "not an object that was passed to this peer"),
-        (lambda peer: peer.options(deadline_s=0), "must be a positive number of seconds, not 0"),
-        (lambda peer: peer.lock("report", lease_s=0).__enter__(), "must be a positive number of seconds, not 0"),
-        (lambda peer: peer.lock("report", lease_s=math.inf).__enter__(), "must be a positive number of seconds, not"),
+        (lambda peer: peer.options(timeout=0), "must be a positive number of seconds, not 0"),
+        (lambda peer: peer.lock("report", ttl=0).__enter__(), "must be a positive number of seconds, not 0"),
+        (lambda peer: peer.lock("report", ttl=math.inf).__enter__(), "must be a positive number of seconds, not"),
         (lambda peer: Peer.__enter__(peer), "was already started or closed; create a new one, with new objects"),
         (lambda peer: new_peer("a", URLS, SHOP), "was already part of a peer"),
     ],
@@ -111,7 +111,7 @@ def test_a_client_with_a_wrong_address() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     for peers in ({"a": address}, [address], address):
         with (
-            Client(peers, secret="sekret", deadline_s=0.1) as client,
+            Client(peers, secret="sekret", timeout=0.1) as client,
             pytest.raises(RequestTimeoutError, match=f"{address} (refuses connections|does not respond|before)"),
         ):
             client.query(Shop.total)
@@ -120,7 +120,7 @@ def test_a_client_with_a_wrong_address() -> None:
 def test_calling_a_client(peer: Peer) -> None:
     command: Any = Shop.put
     wrong: Any
-    with Client(peer._node.peers, secret="sekret", deadline_s=PATIENCE_S) as client:
+    with Client(peer._node.peers, secret="sekret", timeout=WAIT_TIMEOUT_S) as client:
         for wrong in (SHOP.put, Shop.total, len):
             with pytest.raises(TypeError, match="needs a method with @command of a class"):
                 client.apply(wrong)
@@ -152,7 +152,7 @@ def test_a_peer_that_does_not_run(
         call(peer, counter)
 
     async def scenario() -> None:
-        peer = AsyncPeer("a", URLS, counter := Counter(), data="never used", secret="sekret")
+        peer = AsyncPeer("a", URLS, counter := Counter(), data_dir="never used", secret="sekret")
         with pytest.raises(ClosedError, match=not_started):
             await begin(peer, counter)
         await peer.close()

@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
 from support.replicas import TRICKS, Cluster, Color, Counter, Item, Shop, TooManyError
 from zmqraft import Client, Observer, Peer, Replicated, command, new_request_id
@@ -66,7 +66,7 @@ def cluster(
     peers, shops = addresses(), [Shop(), Shop(), Shop()]
     if keys is not None:
         peers = {name: f"{address}?key={create_key(keys / name, 'peer')}" for name, address in peers.items()}
-    options = {"data": directory, "secret": SECRET, "deadline_s": PATIENCE_S, **options}
+    options = {"data_dir": directory, "secret": SECRET, "timeout": WAIT_TIMEOUT_S, **options}
 
     def start(name: str, shop: Shop) -> Peer:
         return Peer(name, peers, shop, keys=None if keys is None else keys / name, **options).__enter__()
@@ -80,7 +80,7 @@ def test_every_peer_tells_its_program_who_leads_and_why(tmp_path: Path) -> None:
     peers = addresses()
     heard: dict[str, list[tuple[str | None, str]]] = {name: [] for name in peers}
     with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads:
-        all_peers = {name: Peer(name, peers, Shop(), data=tmp_path, secret=SECRET) for name in peers}
+        all_peers = {name: Peer(name, peers, Shop(), data_dir=tmp_path, secret=SECRET) for name in peers}
         for name, peer in all_peers.items():
             peer.on("leader", lambda *values, name=name: heard[name].append(values))  # type: ignore[misc]
             stack.enter_context(contextlib.closing(peer))
@@ -96,7 +96,7 @@ def test_every_peer_tells_its_program_who_leads_and_why(tmp_path: Path) -> None:
 def test_an_asyncio_peer_tells_its_program_who_leads_in_the_event_loop(tmp_path: Path) -> None:
     async def main() -> None:
         leads = asyncio.get_running_loop().create_future()
-        peer = AsyncPeer("a", addresses(1), Shop(), data=tmp_path, secret=SECRET)
+        peer = AsyncPeer("a", addresses(1), Shop(), data_dir=tmp_path, secret=SECRET)
         peer.on("leader", lambda *values: leads.set_result((asyncio.get_running_loop() is not None, *values)))
         async with peer:
             assert await leads == (True, "a", "a is the only member")
@@ -114,7 +114,7 @@ def test_calls_are_spans_if_there_is_a_tracer(tmp_path: Path) -> None:
     tracer = provider.get_tracer("shop")
     peers = addresses(1)
     with (
-        Peer("a", peers, shop, data=tmp_path, secret=SECRET) as peer,
+        Peer("a", peers, shop, data_dir=tmp_path, secret=SECRET) as peer,
         Client(peers, secret=SECRET) as client,
         tracer.start_as_current_span("order"),
     ):
@@ -147,7 +147,7 @@ def test_every_peer_can_change_the_objects(tmp_path: Path) -> None:
 
 
 def test_a_client_calls_commands_and_queries(tmp_path: Path) -> None:
-    with cluster(tmp_path) as (urls, peers, _), Client(urls, secret=SECRET, deadline_s=PATIENCE_S) as client:
+    with cluster(tmp_path) as (urls, peers, _), Client(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         request_id = new_request_id()
         for _ in range(2):
             assert client.options(request_id=request_id).apply(Shop.put, Item("pen", 3)) is None
@@ -165,8 +165,8 @@ def test_a_client_calls_commands_and_queries(tmp_path: Path) -> None:
 def test_a_client_calls_one_of_several_objects_of_a_class(tmp_path: Path) -> None:
     objects = {"today": Shop(), "ever": Shop()}
     with (
-        Peer("a", urls := addresses(1), objects, data=tmp_path, secret=SECRET),
-        Client(urls, secret=SECRET, deadline_s=PATIENCE_S) as client,
+        Peer("a", urls := addresses(1), objects, data_dir=tmp_path, secret=SECRET),
+        Client(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
     ):
         today, ever = (client.options(object=name) for name in objects)
         today.apply(Shop.put, Item("pen", 2))
@@ -177,7 +177,7 @@ def test_subscribers_get_commands_at_once(tmp_path: Path) -> None:
     urls, shop, published = addresses(2), Shop(), []
     pub = urls.pop("b")
     with (
-        Peer("a", urls, shop, data=tmp_path, secret=SECRET, pub=pub) as peer,
+        Peer("a", urls, shop, data_dir=tmp_path, secret=SECRET, pub=pub) as peer,
         ZmqRaftSubscriber(urls["a"], secret=SECRET) as subscriber,
     ):
         subscriber.on("pulse", lambda index, term, entries: published.append(len(entries)))
@@ -265,11 +265,11 @@ def test_a_new_peer_does_not_tell_the_time_of_its_own_clock() -> None:
 def test_the_time_of_the_log_is_what_most_clocks_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer that tells the time has a clock that is 10 hours ahead. Later, all machines sleep for 8 hours."""
     monkeypatch.setattr(Duties, "_is_in_charge", property(lambda duties: duties._node.replica.id == "a"))
-    monkeypatch.setattr("zmqraft.replicated.duties._PROBE_TIMEOUT", PATIENCE_S)
+    monkeypatch.setattr("zmqraft.replicated.duties._PROBE_TIMEOUT", WAIT_TIMEOUT_S)
     monkeypatch.setattr("zmqraft.replicated.duties._CHECK_INTERVAL", 0.1)
     urls, shop, slept_s = addresses(), Shop(), 0.0
     with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads:
-        peers = [Peer(name, urls, shop if name == "a" else Shop(), data=tmp_path, secret=SECRET) for name in urls]
+        peers = [Peer(name, urls, shop if name == "a" else Shop(), data_dir=tmp_path, secret=SECRET) for name in urls]
         for peer, ahead_s in zip(peers, (36000, 0, 0), strict=True):
             peer._runner.wall_seconds = lambda ahead_s=ahead_s: time.time() + ahead_s + slept_s  # type: ignore[misc]
             stack.enter_context(contextlib.closing(peer))
@@ -288,7 +288,7 @@ def test_a_restarted_peer_has_its_state(tmp_path: Path) -> None:
     peers, request_id = addresses(1), new_request_id()
     for _ in range(2):
         shop = Shop()
-        with Peer("a", peers, shop, data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S) as peer:
+        with Peer("a", peers, shop, data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S) as peer:
             assert peer.options(request_id=request_id).apply(shop.put, Item("pen")) is None
             assert shop.counter.total == 1
         shop.put(Item("another"))  # the peer is closed
@@ -304,7 +304,7 @@ class Renamed(Replicated):
 
 
 def test_a_program_that_does_not_fit_its_log_does_not_start(tmp_path: Path) -> None:
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     with Peer("a", urls := addresses(1), counter := Counter(), **options) as peer:
         peer.apply(counter.add, 5)
     with pytest.raises(ReplicaFailedError, match=r"Counter\.add with the parameter amount, .*; put it back"):
@@ -326,7 +326,7 @@ def test_the_objects_of_all_peers_fail(
     monkeypatch.setattr("zmqraft.replicated.duties._REBUILD_DELAY", 0.1)
     caplog.set_level("INFO")
     urls, counter = addresses(), Counter()
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S, "wait": False}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S, "wait": False}
     with contextlib.ExitStack() as stack:
         peers = [stack.enter_context(Peer(name, urls, Counter(), **options)) for name in "bc"]
         peers.append(stack.enter_context(Peer("a", urls, counter, **options)))
@@ -351,7 +351,7 @@ def test_the_log_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     """Afterwards, a repeated command still takes effect once."""
     monkeypatch.setattr("zmqraft.replicated.duties._COMPACT_BYTES", 10_000)
     peers, request_id, shop = addresses(1), new_request_id(), Shop()
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     compacted: list[int] = []
     with Peer("a", peers, shop, **options) as peer:
         peer._node.raft.on("compact", compacted.append)
@@ -370,7 +370,7 @@ def test_a_peer_without_a_program_deletes_old_files(tmp_path: Path) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     settings = Settings(id="a", peers=(PeerAddress("a", url),), secret=SECRET.encode(), data=DataSettings(tmp_path))
     node, raft = host(settings, [Shop()], stopped=lambda: False)
-    with contextlib.closing(node), Client([url], secret=SECRET, deadline_s=PATIENCE_S) as client:
+    with contextlib.closing(node), Client([url], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         node.start()
         assert client.apply(Shop.put, Item("pen")) is None
         assert raft.settings.data.compact.keep_files == 0
@@ -384,7 +384,7 @@ def test_reads_never_see_half_a_command(tmp_path: Path) -> None:
 
     TRICKS["slowly"] = slowly
     shop = Shop()
-    with Peer("a", addresses(1), shop, data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S) as peer:
+    with Peer("a", addresses(1), shop, data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S) as peer:
         calls = [threading.Thread(target=peer.apply, args=(shop.call, "slowly")) for _ in range(10)]
         for call in calls:
             call.start()
@@ -399,7 +399,7 @@ def test_reads_never_see_half_a_command(tmp_path: Path) -> None:
 
 def test_changes_are_merged(tmp_path: Path) -> None:
     shop = Shop()
-    with Peer("a", addresses(1), shop, data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S) as peer:
+    with Peer("a", addresses(1), shop, data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S) as peer:
         changes = peer.changes(shop)
         next(changes)
         for _ in range(5):
@@ -414,7 +414,7 @@ def test_changes_are_merged(tmp_path: Path) -> None:
 
 def test_an_object_expires(tmp_path: Path) -> None:
     shop = Shop()
-    with Peer("a", addresses(1), shop, data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S) as peer:
+    with Peer("a", addresses(1), shop, data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S) as peer:
         peer.apply(shop.end_after, 0.1)
         wait_for(lambda: shop.log == ["expired"], "the entry of the leader")
 
@@ -424,14 +424,14 @@ def test_a_wrong_time_of_expiry_does_not_flood_the_log(tmp_path: Path, caplog: p
         def expires_at(self) -> Any:
             return time.time()
 
-    with Peer("a", addresses(1), counter := Wrong(), data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S) as peer:
+    with Peer("a", addresses(1), counter := Wrong(), data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S) as peer:
         assert [peer.apply(counter.add) for _ in range(3)] == [1, 2, 3]
     assert caplog.messages.count("a: expires_at() failed, so nothing expires") == 1
 
 
 def test_a_new_peer_without_members_says_what_is_missing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     bind = f"127.0.0.1:{free_ports(1)[0]}"
-    with Peer("d", addresses(), Shop(), data=tmp_path, secret=SECRET, bind=bind, wait=False):
+    with Peer("d", addresses(), Shop(), data_dir=tmp_path, secret=SECRET, bind=bind, wait=False):
         wait_for(lambda: caplog.messages, "a message")
         assert caplog.messages[0].endswith("is joining: waiting for a leader; no response from a, b, c")
 
@@ -440,14 +440,14 @@ def test_a_peer_alone_says_what_is_missing(tmp_path: Path, caplog: pytest.LogCap
     shop, urls = Shop(), addresses()
     with contextlib.ExitStack() as stack:
         for peer_id in "cba":
-            stack.enter_context(Peer(peer_id, urls, Shop(), data=tmp_path, secret=SECRET, wait=peer_id == "a"))
+            stack.enter_context(Peer(peer_id, urls, Shop(), data_dir=tmp_path, secret=SECRET, wait=peer_id == "a"))
     caplog.clear()
-    with Peer("a", urls, shop, data=tmp_path, secret=SECRET, wait=False) as peer:
+    with Peer("a", urls, shop, data_dir=tmp_path, secret=SECRET, wait=False) as peer:
         wait_for(lambda: caplog.messages, "a message")
         assert caplog.messages == ["a: waiting for a majority; b and c are not responding"]
         assert not peer.ready
         with pytest.raises(RequestTimeoutError, match="a cannot serve yet"):
-            peer.options(deadline_s=0.01).apply(shop.put, Item("pen"))
+            peer.options(timeout=0.01).apply(shop.put, Item("pen"))
 
 
 def test_other_threads_can_use_a_peer_of_an_event_loop(tmp_path: Path) -> None:
@@ -458,7 +458,7 @@ def test_other_threads_can_use_a_peer_of_an_event_loop(tmp_path: Path) -> None:
             return await peer.apply(counter.add)
 
     async def scenario() -> None:
-        async with AsyncPeer("a", addresses(1), counter := Counter(), data=tmp_path, secret=SECRET) as peer:
+        async with AsyncPeer("a", addresses(1), counter := Counter(), data_dir=tmp_path, secret=SECRET) as peer:
             assert await asyncio.to_thread(lambda: asyncio.run(add_locked(peer, counter))) == 1
             assert counter.total == 1
 
@@ -473,14 +473,14 @@ def test_other_threads_hear_of_changes(tmp_path: Path) -> None:
         loop = asyncio.get_running_loop()
 
         async def watch() -> None:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 async for _ in peer.changes(counter):
                     loop.call_soon_threadsafe(heard.put_nowait, counter.total)
                     if counter.total == 20:
                         return
 
         async with (
-            AsyncPeer("a", addresses(1), counter := Counter(), data=tmp_path, secret=SECRET) as peer,
+            AsyncPeer("a", addresses(1), counter := Counter(), data_dir=tmp_path, secret=SECRET) as peer,
             asyncio.TaskGroup() as tasks,
         ):
             tasks.create_task(asyncio.to_thread(asyncio.run, watch()))
@@ -498,7 +498,7 @@ def test_a_signal_ends_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixtur
     before = signal.signal(signal.SIGTERM, lambda number, _: heard.append(number))
 
     async def scenario() -> None:
-        async with AsyncPeer("a", addresses(), Shop(), data=tmp_path, secret=SECRET) as peer:
+        async with AsyncPeer("a", addresses(), Shop(), data_dir=tmp_path, secret=SECRET) as peer:
             assert not peer.ready
 
     def stop() -> None:
@@ -508,7 +508,7 @@ def test_a_signal_ends_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixtur
     try:
         with ThreadPoolExecutor(1) as thread:
             stopping = thread.submit(stop)
-            asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
+            asyncio.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
             stopping.result()
         assert heard == [signal.SIGTERM]
     finally:
@@ -520,7 +520,7 @@ def test_a_program_can_handle_signals_while_its_peer_starts(tmp_path: Path) -> N
     before, later = signal.signal(signal.SIGTERM, old := lambda *_: None), lambda *_: None
 
     async def scenario() -> None:
-        starting = asyncio.create_task(AsyncPeer("a", addresses(), Shop(), data=tmp_path, secret=SECRET).start())
+        starting = asyncio.create_task(AsyncPeer("a", addresses(), Shop(), data_dir=tmp_path, secret=SECRET).start())
         while signal.getsignal(signal.SIGTERM) is old:
             await asyncio.sleep(0.01)
         signal.signal(signal.SIGTERM, later)
@@ -529,14 +529,14 @@ def test_a_program_can_handle_signals_while_its_peer_starts(tmp_path: Path) -> N
         assert signal.getsignal(signal.SIGTERM) is later
 
     try:
-        asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
+        asyncio.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
     finally:
         signal.signal(signal.SIGTERM, before)
 
 
 def test_a_second_start_does_not_harm_a_running_peer(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with AsyncPeer("a", addresses(1), shop := Shop(), data=tmp_path, secret=SECRET) as peer:
+        async with AsyncPeer("a", addresses(1), shop := Shop(), data_dir=tmp_path, secret=SECRET) as peer:
             with pytest.raises(ClosedError, match="this peer was already started"):
                 await peer.start()
             with pytest.raises(ClosedError, match="this peer was already started"):
@@ -548,15 +548,15 @@ def test_a_second_start_does_not_harm_a_running_peer(tmp_path: Path) -> None:
 
 def test_the_objects_are_free_after_a_failed_start(tmp_path: Path) -> None:
     peers, shop = addresses(1), Shop()
-    with Peer("a", peers, Shop(), data=tmp_path / "first", secret=SECRET):
+    with Peer("a", peers, Shop(), data_dir=tmp_path / "first", secret=SECRET):
         with pytest.raises(ConfigurationError, match="another program uses this address"):
-            Peer("a", peers, shop, data=tmp_path / "second", secret=SECRET).start()
+            Peer("a", peers, shop, data_dir=tmp_path / "second", secret=SECRET).start()
         assert shop.put(Item("pen")) is None
 
 
 def test_a_peer_is_closed_while_it_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, by a signal handler."""
-    peer = Peer("a", addresses(1), Shop(), data=tmp_path, secret=SECRET, wait=False)
+    peer = Peer("a", addresses(1), Shop(), data_dir=tmp_path, secret=SECRET, wait=False)
     connect = peer._node._connect
 
     def close_first(node: Node) -> Any:
@@ -571,7 +571,7 @@ def test_a_peer_is_closed_while_it_starts(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_calls_wait_until_the_peer_can_serve(tmp_path: Path) -> None:
     """Without an error, also in a web application that has started its peer with ``wait=False``."""
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S, "wait": False}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S, "wait": False}
     peers, shop = addresses(1), Shop()
     with Peer("a", peers, shop, **options) as peer:
         assert peer.apply(shop.put, Item("pen")) is None
@@ -591,13 +591,13 @@ def test_calls_end_at_the_deadline_although_the_peer_hangs(tmp_path: Path) -> No
     with cluster(tmp_path) as (_, peers, shops), ThreadPoolExecutor() as threads:
         leader_id = peers[0]._node.raft.leader_id
         number = next(number for number, peer in enumerate(peers) if peer.id != leader_id)
-        hanging, shop = peers[number].options(deadline_s=1.5), shops[number]
-        cast(ZmqRaft, hanging._node.raft).call_soon(lambda: goes_on.wait(PATIENCE_S))
+        hanging, shop = peers[number].options(timeout=1.5), shops[number]
+        cast(ZmqRaft, hanging._node.raft).call_soon(lambda: goes_on.wait(WAIT_TIMEOUT_S))
         try:
             with pytest.raises(OutcomeUnknownError):
-                threads.submit(hanging.apply, shop.put, Item("pen")).result(PATIENCE_S / 2)
+                threads.submit(hanging.apply, shop.put, Item("pen")).result(WAIT_TIMEOUT_S / 2)
             with pytest.raises(RequestTimeoutError):
-                threads.submit(hanging.refresh).result(PATIENCE_S / 2)
+                threads.submit(hanging.refresh).result(WAIT_TIMEOUT_S / 2)
         finally:
             goes_on.set()
         wait_for(lambda: shop.counter.total == 1, "the command")
@@ -608,7 +608,7 @@ def test_the_outcome_is_unknown_without_a_majority(tmp_path: Path) -> None:
         peers[1].close()
         peers[2].close()
         with pytest.raises(OutcomeUnknownError) as raised:
-            peers[0].options(deadline_s=0.5).apply(shops[0].put, Item("pen"))
+            peers[0].options(timeout=0.5).apply(shops[0].put, Item("pen"))
         assert len(raised.value.request_id) == 12
 
 
@@ -626,7 +626,7 @@ def test_a_leader_without_the_objects(
         secret=SECRET.encode(),
         data=DataSettings(tmp_path / "c"),
     )
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S, "wait": False}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S, "wait": False}
     with (
         build_peer(settings) as plain,
         Peer("a", urls, shops[0], **options) as first,
@@ -635,18 +635,18 @@ def test_a_leader_without_the_objects(
         wait_for(lambda: first.ready and second.ready, "both peers")
         for peer in (first, second):
             if peer._node.raft.state == "leader":
-                peer._node.raft.transfer_leadership("c").result(PATIENCE_S)
+                peer._node.raft.transfer_leadership("c").result(WAIT_TIMEOUT_S)
         wait_for(lambda: plain.state == "leader", "the plain peer to lead")
         assert first.apply(shops[0].put, Item("pen")) is None
         assert second.apply(shops[1].put, Item("pen", 2)) == Item("pen")
 
         async def call() -> None:
-            async with AsyncClient(urls, secret=SECRET, deadline_s=PATIENCE_S) as client:
+            async with AsyncClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
                 assert await client.apply(Shop.put, Item("pen", 3)) == Item("pen", 2)
                 assert await client.query(Shop.total) == 6
 
         asyncio.run(call())
-        with Client(urls, secret=SECRET, deadline_s=PATIENCE_S) as client:
+        with Client(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             assert client.apply(Shop.put, Item("pen", 4)) == Item("pen", 3)
             assert client.query(Shop.total) == 10
         first.apply(shops[0].end_after, 0.1)
@@ -660,14 +660,14 @@ def test_a_new_peer_becomes_a_member(tmp_path: Path) -> None:
     with cluster(tmp_path) as (urls, peers, shops):
         peers[0].apply(shops[0].put, Item("pen"))
         address, shop = f"127.0.0.1:{free_ports(1)[0]}", Shop()
-        options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+        options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
         with Peer("d", urls, shop, bind=address, **options) as new:
             assert new.apply(shop.put, Item("pen", 2)) == Item("pen")
             members = [(name, f"tcp://{url}") for name, url in {**urls, "d": address}.items()]
-            with ZmqRaftClient([*urls.items()], secret=SECRET, deadline_s=PATIENCE_S) as client:
+            with ZmqRaftClient([*urls.items()], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
                 client.request_config_update(None, members)
             (leader,) = [peer for peer in peers if peer._node.raft.state == "leader"]
-            leader._node.raft.transfer_leadership("d").result(PATIENCE_S)
+            leader._node.raft.transfer_leadership("d").result(WAIT_TIMEOUT_S)
             assert new.apply(shop.put, Item("pen", 3)) == Item("pen", 2)
             assert peers[0].apply(shops[0].put, Item("pen")) == Item("pen", 3)
 
@@ -689,7 +689,7 @@ def test_a_wrong_state_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixt
         peers[0]._node.raft.on("compact", compacted.append)
         peers[1].apply(shops[1].call, "fail_on_a")
         # Otherwise it might be a peer of zmq-raft, and the compaction would have to wait.
-        wait_for(lambda: not peers[0]._node.raft.engine.foreign_members(), "an answer of the others")
+        wait_for(lambda: not peers[0]._node.raft.engine.zmq_raft_members(), "an answer of the others")
         peers[2].close()
         for _ in range(5):
             peers[1].apply(shops[1].put, Item("pen"))
@@ -702,7 +702,7 @@ def test_a_wrong_state_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixt
         wait_for(lambda: compacted, "a snapshot of the right state")
         peers[0].close()
         shop = Shop()
-        with Peer("a", urls, shop, data=tmp_path, secret=SECRET):
+        with Peer("a", urls, shop, data_dir=tmp_path, secret=SECRET):
             assert shop.counter.total == 6
         assert len(failures) == 1
 
@@ -715,13 +715,13 @@ def test_peers_and_observers_find_each_other_after_the_first_members_have_left(t
     TRICKS["fail_on_b"] = fail_on_b
     urls, shops = addresses(), [Shop(), Shop(), Shop()]
     first = {"a": urls["a"]}
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     with (
         Peer("a", first, shops[0], **options) as a,
         Peer("b", first, shops[1], bind=urls["b"], **options) as b,
         Peer("c", first, shops[2], bind=urls["c"], **options) as c,
         Observer(first, observed := Shop(), secret=SECRET),
-        ZmqRaftClient(urls["a"], secret=SECRET, deadline_s=PATIENCE_S) as client,
+        ZmqRaftClient(urls["a"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
     ):
         members = [(name, f"tcp://{url}") for name, url in urls.items()]
         client.request_config_update(None, members)
@@ -749,7 +749,7 @@ def test_workers_share_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) 
     """The second process with the same arguments observes, and takes over when the first one ends."""
     caplog.set_level("INFO")
     peers, shops = addresses(1), [Shop(), Shop()]
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     with Peer("a", peers, shops[0], **options) as first, Peer("a", peers, shops[1], **options) as second:
         assert (
             "a: another process already runs this peer; this one takes over when that process ends" in caplog.messages
@@ -766,7 +766,7 @@ def test_workers_share_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) 
 
 def test_a_worker_with_fewer_objects_than_its_peer_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If it took over the peer, calls of the others would fail in the whole cluster."""
-    peers, options = addresses(1), {"data": tmp_path, "secret": SECRET}
+    peers, options = addresses(1), {"data_dir": tmp_path, "secret": SECRET}
     with Peer("a", peers, [Shop(), Counter()], **options), Peer("a", peers, Shop(), **options):
         assert [message for message in caplog.messages if message.startswith("a: this program lacks Counter, which")]
 
@@ -782,8 +782,8 @@ def test_a_worker_that_cannot_take_over_says_so_once(
         raise CorruptionError("entry 2 is damaged")
 
     with (
-        Peer("a", peers, Shop(), data=tmp_path, secret=SECRET),
-        Peer("a", peers, Shop(), data=tmp_path, secret=SECRET) as second,
+        Peer("a", peers, Shop(), data_dir=tmp_path, secret=SECRET),
+        Peer("a", peers, Shop(), data_dir=tmp_path, secret=SECRET) as second,
     ):
         monkeypatch.setattr(second._node, "_connect", fail)
         wait_for(lambda: len(attempts) > 2, "three attempts")
@@ -799,7 +799,7 @@ def test_an_observer_alone_says_what_is_missing(caplog: pytest.LogCaptureFixture
 
 def test_an_observer_does_not_wait_for_a_peer_that_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.questions._PATIENCE", 3600.0)
-    with Peer("a", addresses(1), Shop(), data=tmp_path, secret=SECRET) as peer:
+    with Peer("a", addresses(1), Shop(), data_dir=tmp_path, secret=SECRET) as peer:
         peers = {"down": f"127.0.0.1:{free_ports(1)[0]}", **peer._node.peers}
         with Observer(peers, Shop(), secret=SECRET) as observer:
             assert observer.ready
@@ -912,7 +912,7 @@ def test_observers(tmp_path: Path) -> None:
     with cluster(tmp_path) as (urls, peers, shops):
         peers[0].apply(shops[0].put, Item("early"))
         shop = Shop()
-        with Observer(urls, shop, secret=SECRET, deadline_s=PATIENCE_S) as observer:
+        with Observer(urls, shop, secret=SECRET, timeout=WAIT_TIMEOUT_S) as observer:
             assert shop.counter.total == 1
             assert observer.apply(shop.put, Item("pen")) is None
             changes = observer.changes(shop)
@@ -932,15 +932,15 @@ def test_observers(tmp_path: Path) -> None:
 def test_an_observer_notices_that_a_cluster_was_started_anew(tmp_path: Path, count: int) -> None:
     """It must not apply the new entries to its old state, nor keep that until the new log is as long as the old one."""
     urls = addresses(1)
-    options: dict[str, Any] = {"secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     with Observer(urls, seen := Counter(), wait=False, **options) as observer:
-        with Peer("a", urls, counter := Counter(), data=tmp_path / "old", **options) as peer:
+        with Peer("a", urls, counter := Counter(), data_dir=tmp_path / "old", **options) as peer:
             for _ in range(10):
                 peer.apply(counter.add, 100)
             observer.refresh()
             assert seen.total == 1000
         with (
-            Peer("a", urls, counter := Counter(), data=tmp_path / "new", **options) as peer,
+            Peer("a", urls, counter := Counter(), data_dir=tmp_path / "new", **options) as peer,
             Observer(urls, Counter(), **options),  # so that the peer keeps its last entries
         ):
             for _ in range(count):
@@ -952,7 +952,7 @@ def test_an_observer_notices_that_a_cluster_was_started_anew(tmp_path: Path, cou
 def test_a_worker_notices_that_it_takes_over_an_older_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the data was lost, its peer could not start again. The worker takes over when a backup is in place."""
     urls, is_free = addresses(1), threading.Event()
-    options: dict[str, Any] = {"data": tmp_path, "secret": SECRET, "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"data_dir": tmp_path, "secret": SECRET, "timeout": WAIT_TIMEOUT_S}
     with Peer("a", urls, counter := Counter(), **options) as peer:
         peer.apply(counter.add)
     shutil.copytree(tmp_path / "a", tmp_path / "backup")
@@ -960,7 +960,7 @@ def test_a_worker_notices_that_it_takes_over_an_older_log(tmp_path: Path, monkey
         with Peer("a", urls, counter := Counter(), **options) as peer:
             worker = stack.enter_context(Peer("a", urls, seen := Counter(), **options))
             use = worker._node._connect
-            monkeypatch.setattr(worker._node, "_connect", lambda node: is_free.wait(PATIENCE_S) and use(node))
+            monkeypatch.setattr(worker._node, "_connect", lambda node: is_free.wait(WAIT_TIMEOUT_S) and use(node))
             for _ in range(20):
                 peer.apply(counter.add)
             worker.refresh()
@@ -981,7 +981,7 @@ async def async_cluster(
 ) -> AsyncIterator[tuple[dict[str, str], list[AsyncPeer], list[Shop]]]:
     urls, shops = addresses(), [Shop(), Shop(), Shop()]
     peers = [
-        AsyncPeer(name, urls, shop, data=directory, secret=SECRET, deadline_s=PATIENCE_S)
+        AsyncPeer(name, urls, shop, data_dir=directory, secret=SECRET, timeout=WAIT_TIMEOUT_S)
         for name, shop in zip(urls, shops, strict=True)
     ]
     await asyncio.gather(*(peer.__aenter__() for peer in peers))
@@ -995,14 +995,14 @@ def test_asyncio(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with (
             async_cluster(tmp_path) as (urls, peers, shops),
-            AsyncClient(urls, secret=SECRET, deadline_s=PATIENCE_S) as client,
+            AsyncClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
         ):
             await asyncio.gather(*(peers[n % 3].apply(shops[n % 3].put, Item(str(n))) for n in range(60)))
             changes = peers[2].changes(shops[2])
             await anext(changes)
             change = asyncio.ensure_future(anext(changes))
             assert await client.apply(Shop.put, Item("pen")) is None
-            await asyncio.wait_for(change, PATIENCE_S)
+            await asyncio.wait_for(change, WAIT_TIMEOUT_S)
             assert await client.query(Shop.total) == 61
             await peers[0].refresh()
             assert shops[0].counter.total == 61
@@ -1024,7 +1024,7 @@ def test_a_lock_is_held_by_one_program(tmp_path: Path) -> None:
 
     def hold(peer: Peer) -> None:
         for _ in range(3):
-            with peer.lock("report", lease_s=PATIENCE_S) as lease:
+            with peer.lock("report", ttl=WAIT_TIMEOUT_S) as lease:
                 assert inside.acquire(blocking=False)
                 tokens.append(lease.token)
                 time.sleep(0.01)
@@ -1043,9 +1043,9 @@ def test_a_lost_lease(tmp_path: Path) -> None:
         async with async_cluster(tmp_path) as (_, peers, _):
 
             async def hold() -> None:
-                async with peers[0].lock("report", lease_s=0.5):
+                async with peers[0].lock("report", ttl=0.5):
                     await asyncio.gather(peers[1].close(), peers[2].close())
-                    await asyncio.sleep(PATIENCE_S)
+                    await asyncio.sleep(WAIT_TIMEOUT_S)
 
             with pytest.raises(LeaseLostError):
                 await hold()
@@ -1064,10 +1064,10 @@ def test_a_program_can_be_stopped_while_it_loses_a_lease(tmp_path: Path, monkeyp
             task.cancel()
 
         monkeypatch.setattr(AsyncPeer, "_renew", lose)
-        async with AsyncPeer("a", addresses(1), [], data=tmp_path, secret=SECRET) as peer:
-            task = asyncio.create_task(peer.run_on_one("report", lambda: asyncio.sleep(PATIENCE_S)))
+        async with AsyncPeer("a", addresses(1), [], data_dir=tmp_path, secret=SECRET) as peer:
+            task = asyncio.create_task(peer.run_on_one("report", lambda: asyncio.sleep(WAIT_TIMEOUT_S)))
             with pytest.raises(asyncio.CancelledError):
-                await asyncio.wait_for(task, PATIENCE_S / 2)
+                await asyncio.wait_for(task, WAIT_TIMEOUT_S / 2)
 
     asyncio.run(scenario())
 
@@ -1080,16 +1080,16 @@ def test_a_task_moves_on_when_its_program_ends(tmp_path: Path) -> None:
         async def run(peer: AsyncPeer) -> None:
             async def work() -> None:
                 ran.put_nowait(peer.id)
-                await asyncio.sleep(PATIENCE_S)
+                await asyncio.sleep(WAIT_TIMEOUT_S)
 
             with contextlib.suppress(ClosedError):
-                await peer.run_on_one("scheduler", work, lease_s=PATIENCE_S)
+                await peer.run_on_one("scheduler", work, ttl=WAIT_TIMEOUT_S)
 
         async with async_cluster(tmp_path) as (_, peers, _):
             tasks = {peer.id: asyncio.create_task(run(peer)) for peer in peers}
-            first = await asyncio.wait_for(ran.get(), PATIENCE_S)
+            first = await asyncio.wait_for(ran.get(), WAIT_TIMEOUT_S)
             tasks.pop(first).cancel()
-            second = await asyncio.wait_for(ran.get(), PATIENCE_S)
+            second = await asyncio.wait_for(ran.get(), WAIT_TIMEOUT_S)
             assert second != first
             assert ran.empty()
             for task in tasks.values():
@@ -1106,19 +1106,19 @@ def test_objects_in_a_cluster_with_keys(tmp_path: Path) -> None:
         create_key(keys / role, role)
     with cluster(tmp_path, secret=None, keys=keys) as (urls, peers, shops):
         peers[1].apply(shops[1].put, Item("pen", 3))
-        with Client(urls, keys=keys / "writer", deadline_s=PATIENCE_S) as client:
+        with Client(urls, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as client:
             client.apply(Shop.put, Item("pen", 3))
-        with Client(urls, keys=keys / "reader", deadline_s=PATIENCE_S) as client:
+        with Client(urls, keys=keys / "reader", timeout=WAIT_TIMEOUT_S) as client:
             assert client.query(Shop.total) == 6
             with pytest.raises(AccessDeniedError):
                 client.apply(Shop.put, Item("pen", 3))
-        with Observer(urls, shop := Shop(), keys=keys / "reader", deadline_s=PATIENCE_S) as observer:
+        with Observer(urls, shop := Shop(), keys=keys / "reader", timeout=WAIT_TIMEOUT_S) as observer:
             observer.refresh()
             assert shop.counter.total == 6
             with pytest.raises(AccessDeniedError):
                 observer.apply(shop.put, Item("pen", 3))
         with (
-            Client(urls, secret="without keys", deadline_s=2) as client,
+            Client(urls, secret="without keys", timeout=2) as client,
             pytest.raises(RequestTimeoutError, match="accepts only encrypted connections"),
         ):
             client.query(Shop.total)
@@ -1133,9 +1133,9 @@ def test_objects_while_a_cluster_gets_keys(tmp_path: Path) -> None:
     create_key(keys / "reader", "reader")
     with cluster(tmp_path, keys=keys, plain=plain) as (urls, peers, shops):
         peers[1].apply(shops[1].put, Item("pen", 3))
-        with Client(plain, secret=SECRET, deadline_s=PATIENCE_S) as client:
+        with Client(plain, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             client.apply(Shop.put, Item("pen", 3))
-        with Observer(urls, shop := Shop(), secret=SECRET, keys=keys / "reader", deadline_s=PATIENCE_S) as observer:
+        with Observer(urls, shop := Shop(), secret=SECRET, keys=keys / "reader", timeout=WAIT_TIMEOUT_S) as observer:
             observer.refresh()
             assert shop.counter.total == 6
         # The peers themselves may not all have keys yet.
@@ -1146,14 +1146,14 @@ def test_objects_while_a_cluster_gets_keys(tmp_path: Path) -> None:
 def test_objects_after_a_cluster_has_moved(tmp_path: Path) -> None:
     """The cluster still knows the old address, but its programs use the new one."""
     key = create_key(tmp_path / "keys" / "a", "peer")
-    options: dict[str, Any] = {"keys": tmp_path / "keys" / "a", "deadline_s": PATIENCE_S}
+    options: dict[str, Any] = {"keys": tmp_path / "keys" / "a", "timeout": WAIT_TIMEOUT_S}
     for address in addresses(2).values():
         urls = {"a": f"{address}?key={key}"}
-        with Peer("a", urls, Shop(), data=tmp_path, **options) as peer:
+        with Peer("a", urls, Shop(), data_dir=tmp_path, **options) as peer:
             assert Source(lambda peer=peer: peer).members() == peer._node.peers == {"a": f"tcp://{urls['a']}"}
     with Observer(urls, seen := Shop(), wait=False, **options) as observer:
         for total in (1, 2):
-            with Peer("a", urls, shop := Shop(), data=tmp_path, **options) as peer:
+            with Peer("a", urls, shop := Shop(), data_dir=tmp_path, **options) as peer:
                 peer.apply(shop.put, Item("pen"))
                 wait_for(lambda total=total: observer.ready and seen.counter.total == total, "the observer")
             wait_for(lambda: not observer.ready, "the end of the connection")
@@ -1162,8 +1162,8 @@ def test_objects_after_a_cluster_has_moved(tmp_path: Path) -> None:
 async def total_for_a_reader(urls: dict[str, str], keys: Path) -> tuple[int, int]:
     """Return what a client and an observer for asyncio see."""
     async with (
-        AsyncClient(urls, keys=keys, deadline_s=PATIENCE_S) as client,
-        AsyncObserver(urls, shop := Shop(), keys=keys, deadline_s=PATIENCE_S) as observer,
+        AsyncClient(urls, keys=keys, timeout=WAIT_TIMEOUT_S) as client,
+        AsyncObserver(urls, shop := Shop(), keys=keys, timeout=WAIT_TIMEOUT_S) as observer,
     ):
         await observer.refresh()
         return await client.query(Shop.total), shop.counter.total

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.abused import Abused
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.journal import Journal
 from support.local_cluster import wait_for
 from support.programs import Programs
@@ -69,7 +69,7 @@ def test_calls_survive_the_death_of_any_peer(tmp_path: Path) -> None:
                 wait_for(journal.has_more(other), f"results of {other} without {name}")
             journal.run(name)
         lines = [line for name in "abc" for line in journal.lines(name) if re.match(r"error|[abc]-", line)]
-        with Client(journal.peers, secret="demo", deadline_s=PATIENCE_S) as client:
+        with Client(journal.peers, secret="demo", timeout=WAIT_TIMEOUT_S) as client:
             counts = client.query(Journal.all_counts)
     assert [line for line in lines if not line.endswith(" 1")] == []
     assert {*counts.values()} == {1}
@@ -113,7 +113,7 @@ def hold_locks():
         threading.Event().wait()
 
 peers, store = {"a": "127.0.0.1:8047"}, KeyValue()  # and 127.0.0.1:8147, 127.0.0.1:8247
-with Peer("a", peers, store, data="data", secret="demo") as peer, Client(peers, secret="demo") as client:
+with Peer("a", peers, store, data_dir="data", secret="demo") as peer, Client(peers, secret="demo") as client:
     peer.apply(store.put, "color", "red")
     client.apply(KeyValue.put, "size", 5)
     is_held = threading.Event()
@@ -131,12 +131,12 @@ print("left")
 sys.stdin.read()
 """
     with contextlib.closing(Program(tmp_path, source)) as programs:
-        programs.start("first", "program.py").wait(PATIENCE_S)
+        programs.start("first", "program.py").wait(WAIT_TIMEOUT_S)
         programs.wait_for_lines("first", "left")
         errors = programs.lines("first")[:3]
         assert [error.split("; ")[1] for error in errors] == ["create one in this process, too False"] * 3
         store = KeyValue()
-        with Peer("a", {"a": programs.peers["a"]}, store, data=tmp_path / "data", secret="demo"):
+        with Peer("a", {"a": programs.peers["a"]}, store, data_dir=tmp_path / "data", secret="demo"):
             assert store.items() == {"color": "red", "size": 5}
 
 
@@ -189,14 +189,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AbusedCluster]
         programs.run("a")
         programs.run("b")
         abused = Abused()
-        with Peer("c", programs.peers, abused, data=directory, secret="demo", deadline_s=PATIENCE_S) as peer:
+        with Peer("c", programs.peers, abused, data_dir=directory, secret="demo", timeout=WAIT_TIMEOUT_S) as peer:
             yield AbusedCluster(programs, peer, abused)
 
 
 def test_a_poison_entry(cluster: AbusedCluster) -> None:
     """It is skipped. Meanwhile, and afterwards, commands work."""
     call = encode_call(codec_for([Abused]), "Abused.add", 0, {}, {})
-    with ZmqRaftClient([*cluster.peer._node.peers.items()], secret="demo", deadline_s=PATIENCE_S) as client:
+    with ZmqRaftClient([*cluster.peer._node.peers.items()], secret="demo", timeout=WAIT_TIMEOUT_S) as client:
         for data in (b"text", MAGIC, MAGIC + b"\x91" * 100_000, call[:-1], call + b"\0", call[:9] + call[10:]):
             client.request_update(new_request_id(), data)
     cluster.check_equal()
@@ -246,7 +246,7 @@ def test_a_clock_that_is_14_minutes_ahead(cluster: AbusedCluster) -> None:
     cluster.program.run("a", clock_ahead_s=14 * 60)
     cluster.let_lead("a")
     cluster.check_equal()
-    with Client(cluster.program.peers, secret="demo", deadline_s=PATIENCE_S) as client:
+    with Client(cluster.program.peers, secret="demo", timeout=WAIT_TIMEOUT_S) as client:
         for told in (cluster.peer.apply(cluster.abused.tell_time), client.apply(Abused.tell_time)):
             assert abs(told - time.time()) < 7 * 60
     cluster.program.kill("a")
@@ -269,7 +269,7 @@ def test_a_blocked_event_loop(cluster: AbusedCluster) -> None:
     cluster.let_lead("a")
     cluster.program.processes["a"].send_signal(signal.SIGUSR1)
     wait_for(lambda: "blocked" in cluster.program.lines("a"), "the event loop")
-    with Client(cluster.program.peers, secret="demo", deadline_s=PATIENCE_S) as client:
+    with Client(cluster.program.peers, secret="demo", timeout=WAIT_TIMEOUT_S) as client:
         assert client.apply(Abused.add) < cluster.peer.apply(cluster.abused.add) == client.query(Abused.total)
     assert cluster.peer._node.raft.leader_id == "a"
     (cluster.program.directory / "go on").touch()

@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgpack
 import pytest
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
 from support.replicas import Item, Shop
 from zmqraft import Client, KeyValue, Observer, Peer
@@ -35,12 +35,12 @@ ROUTE = (b"client", b"1")
 def peer(tmp_path: Path) -> Peer:
     """A peer with a shop, which a test can start."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    return Peer("a", {"a": address}, Shop(), data=tmp_path, secret=SECRET, deadline_s=PATIENCE_S)
+    return Peer("a", {"a": address}, Shop(), data_dir=tmp_path, secret=SECRET, timeout=WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
 def client(peer: Peer) -> Iterator[Client]:
-    with Client(peer._node.peers, secret=SECRET, deadline_s=PATIENCE_S) as client:
+    with Client(peer._node.peers, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
@@ -55,7 +55,7 @@ def test_a_question_may_come_before_the_leader_has_told_the_time(
         has_come.set()
 
     async def introduce_late(self: Duties, now: float) -> None:
-        has_come.wait(PATIENCE_S)
+        has_come.wait(WAIT_TIMEOUT_S)
         await introduce(self, now)
 
     monkeypatch.setattr(Answers, "_answer", answer_early)
@@ -100,14 +100,14 @@ def test_a_busy_peer_is_not_asked_again_and_again(monkeypatch: pytest.MonkeyPatc
     asked = 0
 
     class BusyClient(Client):
-        async def _request(self, url: str | None, name: str, *arguments: Any, deadline_s: float | None) -> Any:
+        async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
             nonlocal now, asked
             if name != "request_message":
                 return {"read_index": 1, "request_config": SimpleNamespace(peers=[("a", "url")], leader_id="a")}[name]
             asked += 1
-            assert deadline_s is not None
-            now += min(deadline_s, 0.7)
-            if deadline_s < 0.7:
+            assert timeout is not None
+            now += min(timeout, 0.7)
+            if timeout < 0.7:
                 raise RequestTimeoutError
             return (codec.pack([1, codec.pack([True, "red"])]),)
 
@@ -125,16 +125,16 @@ def test_a_slow_peer_may_answer_although_the_leader_cannot(monkeypatch: pytest.M
     monkeypatch.setattr("zmqraft.replicated.client.time", SimpleNamespace(monotonic=lambda: now))
 
     class SlowClient(Client):
-        async def _request(self, url: str | None, name: str, *arguments: Any, deadline_s: float | None) -> Any:
+        async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
             nonlocal now
             if name != "request_message":
                 members = SimpleNamespace(peers=[("a", "leads"), ("b", "slow")], leader_id="a")
                 return {"read_index": 1, "request_config": members}[name]
             if url is None:
                 return (b"",)
-            assert deadline_s is not None
-            now += min(deadline_s, 2.0)
-            if deadline_s < 2.0:
+            assert timeout is not None
+            now += min(timeout, 2.0)
+            if timeout < 2.0:
                 raise RequestTimeoutError
             return (codec.pack([1, codec.pack([True, "red"])]),)
 
@@ -145,7 +145,7 @@ def test_a_slow_peer_may_answer_although_the_leader_cannot(monkeypatch: pytest.M
 def test_a_cluster_without_the_objects(tmp_path: Path) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     settings = Settings(id="a", peers=(PeerAddress("a", url),), secret=SECRET.encode(), data=DataSettings(tmp_path))
-    with build_peer(settings) as plain, Client([url], secret=SECRET, deadline_s=1) as client:
+    with build_peer(settings) as plain, Client([url], secret=SECRET, timeout=1) as client:
         wait_for(lambda: plain.state == "leader", "the leader")
         for call in (lambda: client.query(Shop.total), lambda: client.apply(Shop.put, Item("pen"))):
             with pytest.raises(RequestTimeoutError, match=r"nothing was changed\. Check .* have the object Shop"):
@@ -186,7 +186,7 @@ def test_several_programs_copy_a_state_that_changes(peer: Peer, client: Client) 
     with peer, contextlib.closing(node.runner.connect(node.peers["a"], node.secret)) as connection:
 
         def part(offset: int, index: int) -> list[Any]:
-            return cast(Any, run(ask(node, connection, [0, "state", offset, index], PATIENCE_S))[1])
+            return cast(Any, run(ask(node, connection, [0, "state", offset, index], WAIT_TIMEOUT_S))[1])
 
         first, size, state = part(0, 0)
         client.apply(Shop.put, Item("pen"))
@@ -201,19 +201,19 @@ def test_an_observer_waits_for_entries_until_the_deadline(
     peer: Peer, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer that it follows may be cut off from the leader."""
-    with peer, Observer(peer._node.peers, shop := Shop(), secret=SECRET, deadline_s=PATIENCE_S) as observer:
+    with peer, Observer(peer._node.peers, shop := Shop(), secret=SECRET, timeout=WAIT_TIMEOUT_S) as observer:
         history = observer._node.replica.history
         monkeypatch.setitem(peer._node.answers._kinds, "entries", lambda question, index: [index + 1, [], history])
         with ThreadPoolExecutor() as threads:
             assert client.apply(Shop.put, Item("pen")) is None
-            waiting = threads.submit(observer.options(deadline_s=0.5).refresh)
+            waiting = threads.submit(observer.options(timeout=0.5).refresh)
             with pytest.raises(RequestTimeoutError):
-                waiting.result(PATIENCE_S)
+                waiting.result(WAIT_TIMEOUT_S)
         with pytest.raises(OutcomeUnknownError):
-            observer.options(deadline_s=0.5).apply(shop.put, Item("pen"))
+            observer.options(timeout=0.5).apply(shop.put, Item("pen"))
         # As asyncio does if a coroutine is cancelled during `refresh`.
         link = observer._node.raft
-        refreshing = link.read_index(deadline_s=None)
+        refreshing = link.read_index(timeout=None)
         wait_for(lambda: link._waiting, "the index of the leader")  # type: ignore[attr-defined]
         refreshing.cancel()
         monkeypatch.undo()

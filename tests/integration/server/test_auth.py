@@ -17,7 +17,7 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
 from support.local_cluster import RawClient, cluster_settings, key_of_peer, running_cluster, wait_for
 from support.tcp_proxy import Links
@@ -32,7 +32,7 @@ from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.config.settings import BroadcastSettings, Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
-from zmqraft.server.transport.auth import REFUSALS_MAX, Access, Doorkeeper, role_for
+from zmqraft.server.transport.auth import REFUSALS_MAX, Access, ZapAuthenticator, role_for
 
 #: How long a client waits for an answer that never comes, in seconds.
 VAIN_S = 1.5
@@ -130,14 +130,14 @@ def test_each_message_needs_a_role() -> None:
 
 
 def test_a_reader_reads_and_a_writer_writes(peer: ZmqRaft, keys: Path) -> None:
-    with ZmqRaftClient(peer.url, keys=keys / "writer", deadline_s=PATIENCE_S) as writer:
+    with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as writer:
         index = writer.request_update(None, b"data")
         with pytest.raises(
             AccessDeniedError, match="the key writer has the role writer, and this needs the role admin"
         ):
             writer.request_config_update(None, [("1", peer.url)])
-    with ZmqRaftSubscriber(peer.url, keys=keys / "reader", deadline_s=PATIENCE_S, last_index=index - 1) as reader:
-        assert reader.get(PATIENCE_S).data == b"data"
+    with ZmqRaftSubscriber(peer.url, keys=keys / "reader", timeout=WAIT_TIMEOUT_S, last_index=index - 1) as reader:
+        assert reader.get(WAIT_TIMEOUT_S).data == b"data"
         assert reader.read_index() >= index
         with pytest.raises(
             AccessDeniedError, match="the key reader has the role reader, and this needs the role writer"
@@ -203,7 +203,7 @@ def test_strangers_send_each_message_in_vain(peer: ZmqRaft, tmp_path: Path) -> N
 
     before, refused = seen(peer), peer.engine.dropped["refused connection"]
     for mechanism in (b"NULL", b"CURVE"):
-        with socket.create_connection(("127.0.0.1", port_of(peer)), PATIENCE_S) as connection:
+        with socket.create_connection(("127.0.0.1", port_of(peer)), WAIT_TIMEOUT_S) as connection:
             connection.sendall(b"\xff" + bytes(8) + b"\x7f\3\0" + mechanism.ljust(52, b"\0"))
             connection.sendall(frame(b"\5READY\x0bSocket-Type\0\0\0\6DEALER", 4) + messages(peer.secret))
             wait_until_closed(connection)
@@ -231,7 +231,10 @@ def test_an_admin_adds_a_peer(tmp_path: Path) -> None:
     url = second.url
     with running([replace(first, peers=first.peers[:1])]) as (peer,):
         joining = replace(second, peers=first.peers[:1], router_bind=second.bind_url, broadcast=BroadcastSettings())
-        with build_peer(joining) as other, ZmqRaftClient(peer.url, keys=keys / "admin", deadline_s=PATIENCE_S) as admin:
+        with (
+            build_peer(joining) as other,
+            ZmqRaftClient(peer.url, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin,
+        ):
             admin.request_config_update(None, [("1", peer.url), ("2", url)])
             index = admin.request_update(None, b"for both")
             wait_for(lambda: other.engine.last_applied >= index, "the entry")
@@ -241,7 +244,7 @@ def test_an_admin_adds_a_peer(tmp_path: Path) -> None:
 def test_a_peer_can_close_while_its_keys_are_refreshed(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The thread that checks keys may end by itself, just before it is told to. Closing the peer then took forever."""
     with zmq.Context() as context:
-        doorkeeper = Doorkeeper(context, Access(key_of_peer(keys / "1")), "1").__enter__()
+        doorkeeper = ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1").__enter__()
         connect = zmq.Socket.connect
 
         def connect_slowly(waker: zmq.Socket[bytes], address: str) -> None:
@@ -251,7 +254,7 @@ def test_a_peer_can_close_while_its_keys_are_refreshed(keys: Path, monkeypatch: 
         monkeypatch.setattr(zmq.Socket, "connect", connect_slowly)
         closing = threading.Thread(target=doorkeeper.__exit__, args=(None, None, None), daemon=True)
         closing.start()
-        closing.join(PATIENCE_S / 4)
+        closing.join(WAIT_TIMEOUT_S / 4)
         assert not closing.is_alive()
 
 
@@ -273,7 +276,7 @@ def test_a_client_is_told_why_it_does_not_get_in(
             client.submit_config()
             wait_for(lambda client=client: client._session.problem, "the reason")
             with pytest.raises(RequestTimeoutError, match=reason):
-                client.request_config(deadline_s=0.1)
+                client.request_config(timeout=0.1)
     assert f"which has the unknown key {other_key}" in caplog.text
 
 
@@ -295,7 +298,7 @@ def test_nobody_gets_in_without_a_doorkeeper(keys: Path) -> None:
         key.protect_listener(router)
         port = router.bind_to_random_port("tcp://127.0.0.1")
         with (
-            ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, deadline_s=VAIN_S) as client,
+            ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, timeout=VAIN_S) as client,
             pytest.raises(RequestTimeoutError),
         ):
             client.request_config()
@@ -306,7 +309,7 @@ def test_many_refusals_keep_nobody_else_waiting(keys: Path) -> None:
     """After a few unknown keys in a second, further ones have to wait for their answer."""
     public = bytes.fromhex(Keys(keys / "reader").public)
     with zmq.Context() as context, context.socket(zmq.DEALER) as libzmq:
-        with Doorkeeper(context, Access(key_of_peer(keys / "1")), "1") as doorkeeper:
+        with ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1") as doorkeeper:
             libzmq.linger = 0
             libzmq.connect("inproc://zeromq.zap.01")
             for number in range(3 * REFUSALS_MAX + 1):
@@ -325,12 +328,12 @@ def test_many_refusals_keep_nobody_else_waiting(keys: Path) -> None:
 def test_a_peer_stops_if_nobody_checks_keys_any_more(
     keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmqraft.server.transport.auth.Doorkeeper._answer", lambda self, request: None)
+    monkeypatch.setattr("zmqraft.server.transport.auth.ZapAuthenticator._answer", lambda self, request: None)
     monkeypatch.setattr(threading, "excepthook", lambda problem: None)
     (settings,) = protected(tmp_path, 1, keys)
     with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
         client.submit_config()
-        assert peer.wait_closed(PATIENCE_S)
+        assert peer.wait_closed(WAIT_TIMEOUT_S)
         assert isinstance(peer.error, PeerFailedError)
 
 
@@ -367,9 +370,9 @@ def test_a_file_that_hangs_does_not_hold_up_the_peer(tmp_path: Path) -> None:
     with ThreadPoolExecutor(2) as executor:
         reading = executor.submit(access.refresh)
         with path.open("w"):  # returns when the other thread is reading
-            executor.submit(access.follow_members).result(PATIENCE_S)
+            executor.submit(access.follow_members).result(WAIT_TIMEOUT_S)
             assert not reading.done()
-        reading.result(PATIENCE_S)
+        reading.result(WAIT_TIMEOUT_S)
 
 
 class Listener(StateMachineBase):
@@ -398,7 +401,7 @@ def test_with_keys_recorded_messages_cannot_be_sent_again(tmp_path: Path, keys: 
             client.send(b"\1", b"question", peer.secret)
             wait_for(lambda: machine.count, "the message")
             with (
-                socket.create_connection(("127.0.0.1", int(port)), PATIENCE_S) as thief,
+                socket.create_connection(("127.0.0.1", int(port)), WAIT_TIMEOUT_S) as thief,
                 thief.makefile("rb") as answers,
             ):
                 # The greeting, the first command of the handshake, which begins with its size, and the rest.
@@ -421,16 +424,16 @@ def test_a_key_can_be_added_and_taken_away(tmp_path: Path) -> None:
     with running(protected(tmp_path, 1, keys)) as (peer,):
         create_key(keys / "late", "writer")
         with (
-            ZmqRaftClient(peer.url, keys=keys / "late", deadline_s=PATIENCE_S) as client,
-            ZmqRaftSubscriber(peer.url, keys=keys / "late", deadline_s=PATIENCE_S) as subscriber,
+            ZmqRaftClient(peer.url, keys=keys / "late", timeout=WAIT_TIMEOUT_S) as client,
+            ZmqRaftSubscriber(peer.url, keys=keys / "late", timeout=WAIT_TIMEOUT_S) as subscriber,
         ):
             index = client.request_update(None, b"first")
-            while subscriber.get(PATIENCE_S).index < index:
+            while subscriber.get(WAIT_TIMEOUT_S).index < index:
                 pass
             forget(keys, "late")
             with pytest.raises(AccessDeniedError, match="removed"):
                 list(client.request_updates(itertools.repeat(b"more"), in_flight=1))
-            with ZmqRaftClient(peer.url, keys=keys / "writer", deadline_s=PATIENCE_S) as other:
+            with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as other:
                 # The publisher reads the file a little later or earlier.
                 with contextlib.suppress(RequestTimeoutError):
                     while subscriber.get(VAIN_S):

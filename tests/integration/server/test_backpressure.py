@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
 from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from support.process import run_python
@@ -76,11 +76,11 @@ def test_everybody_can_ask_for_the_status(tmp_path: Path, monkeypatch: pytest.Mo
         build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Talker()) as peer,
         ZmqRaftClient(peer.url, secret=SECRET) as client,
     ):
-        monkeypatch.setattr(peer.engine.unread, "has_room", lambda identity: False)
-        (status,) = client.request(Protocols.PEER_STATUS, deadline_s=PATIENCE_S)
+        monkeypatch.setattr(peer.engine.unread, "has_capacity", lambda identity: False)
+        (status,) = client.request(Protocols.PEER_STATUS, timeout=WAIT_TIMEOUT_S)
         assert status["state"] == "Leader"
         with pytest.raises(RequestTimeoutError):
-            client.request_message(b"question", deadline_s=0.1)
+            client.request_message(b"question", timeout=0.1)
 
 
 def test_clients_that_do_not_read_are_cut_when_all_have_too_much(
@@ -119,7 +119,7 @@ def test_subscribers_that_do_not_read_are_cut(tmp_path: Path, monkeypatch: pytes
         with contextlib.suppress(ConnectionResetError):
             while greedy.socket.recv(65536):
                 pass
-        assert [subscriber.get(PATIENCE_S).index for _ in range(21)] == list(range(1, 22))
+        assert [subscriber.get(WAIT_TIMEOUT_S).index for _ in range(21)] == list(range(1, 22))
 
 
 def test_a_client_may_take_its_time_for_the_largest_entry(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_a_client_may_take_its_time_for_the_largest_entry(tmp_path: Path) -> Non
         unread = peer.engine.unread
         unread.count(b"client", size_max)
         assert not unread.is_full
-        assert not unread.has_room(b"client")
+        assert not unread.has_capacity(b"client")
     finally:
         peer.close()
 

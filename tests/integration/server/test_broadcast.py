@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 import zmq
 
-from support.command import PATIENCE_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.hostile import RawConnection
 from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft.api import StateMachineBase
@@ -56,7 +56,7 @@ class Subscribers:
 
     def hear(self, topic: bytes) -> list[bytes]:
         """Publish heartbeats until the subscriber with this topic gets one."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not self.sockets[topic].poll(10):
             assert time.monotonic() < deadline
             self._machine.role_changed("leader", 1)
@@ -142,12 +142,12 @@ def test_a_peer_with_another_state_machine_publishes_what_that_has_applied(tmp_p
         heartbeats.clear()
         with (
             build_peer(settings, state_machine=lambda _: Slow(applied)) as peer,
-            ZmqRaftSubscriber(peer.url, secret=SECRET, last_index=0, deadline_s=PATIENCE_S) as subscriber,
+            ZmqRaftSubscriber(peer.url, secret=SECRET, last_index=0, timeout=WAIT_TIMEOUT_S) as subscriber,
         ):
             subscriber.on("pulse", pulse)
             wait_for(lambda: heartbeats, "the publisher")
             last: int = subscriber.request_update(new_request_id(), b"data")
-            assert [subscriber.get(PATIENCE_S).index for _ in range(last)] == list(range(1, last + 1))
+            assert [subscriber.get(WAIT_TIMEOUT_S).index for _ in range(last)] == list(range(1, last + 1))
             wait_for(lambda: (last, True) in published, "the entry")
         return last
 

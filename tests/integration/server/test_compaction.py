@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.local_cluster import PATIENT, SECRET, cluster_settings, wait_for
+from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, wait_for
 from support.logs import make_entry
 from support.virtual_cluster import VirtualCluster, settings_of
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
@@ -82,7 +82,7 @@ def peer_with(settings: Settings, machine: StateMachineBase) -> ZmqRaft:
 
 
 def client_of(peer: ZmqRaft) -> ZmqRaftClient:
-    return ZmqRaftClient(peer.url, secret=SECRET, deadline_s=60.0)
+    return ZmqRaftClient(peer.url, secret=SECRET, timeout=60.0)
 
 
 def update(client: ZmqRaftClient, count: int) -> None:
@@ -143,7 +143,7 @@ def test_a_forced_compaction_and_the_start_from_its_snapshot(settings: Settings)
 @pytest.fixture
 def with_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the peer believe that a member runs zmq-raft."""
-    monkeypatch.setattr(Engine, "foreign_members", lambda engine: ["2"])
+    monkeypatch.setattr(Engine, "zmq_raft_members", lambda engine: ["2"])
 
 
 @pytest.mark.usefixtures("with_zmq_raft")
@@ -191,7 +191,7 @@ def test_an_update_whose_request_id_was_forgotten_is_refused(settings: Settings)
 
 def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
     options = {"last_index": last_index, "consumer": "billing", "broadcast_timeout_ms": 100}
-    return ZmqRaftSubscriber(peer.url, secret=SECRET, deadline_s=60.0, **options)  # type: ignore[arg-type]
+    return ZmqRaftSubscriber(peer.url, secret=SECRET, timeout=60.0, **options)  # type: ignore[arg-type]
 
 
 def test_entries_stay_until_a_consumer_has_read_them(
@@ -412,10 +412,10 @@ def test_a_stream_of_entries_under_way_goes_on_with_the_snapshot(tmp_path: Path)
 
 def test_all_peers_of_a_cluster_go_on_behind_a_compaction(tmp_path: Path) -> None:
     machines = [Lines() for _ in range(3)]
-    all_settings = cluster_settings(tmp_path, 3, **PATIENT)
+    all_settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
     urls = [each.url for each in all_settings[0].peers]
     peers = [peer_with(each, machine) for each, machine in zip(all_settings, machines, strict=True)]
-    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, deadline_s=60.0) as client:
+    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, timeout=60.0) as client:
         for _ in range(3):
             update(client, 20)
             wait_for(lambda: len({len(machine.lines) for machine in machines}) == 1, "all to be applied everywhere")
@@ -425,7 +425,7 @@ def test_all_peers_of_a_cluster_go_on_behind_a_compaction(tmp_path: Path) -> Non
         assert all(peer.engine.log.first_index > 60 for peer in peers)
     again = [Lines() for _ in range(3)]
     peers = [peer_with(each, machine) for each, machine in zip(all_settings, again, strict=True)]
-    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, deadline_s=60.0) as client:
+    with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, timeout=60.0) as client:
         update(client, 5)
         wait_for(lambda: all(len(machine.lines) == 70 for machine in again), "all to be applied everywhere")
     assert all(machine.lines[:65] == machines[0].lines for machine in again)

@@ -12,7 +12,7 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from support.command import PATIENCE_S, free_ports, running_peer, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
 from support.hostile import RawConnection, hostile_frame, hostile_messages
 from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, running_cluster, wait_for
 from support.process import resident_kib
@@ -147,7 +147,7 @@ def test_a_subscription_above_the_limit_is_refused(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(running_peer(config, "1"))
         subscriber = stack.enter_context(ZmqRaftSubscriber(url, secret=SECRET, last_index=0))
-        assert subscriber.get(PATIENCE_S).index == 1
+        assert subscriber.get(WAIT_TIMEOUT_S).index == 1
         before = resident_kib(process.pid)
         hostile = stack.enter_context(RawConnection(pub_port, b"SUB")).socket
         size = 1024 * 1024
@@ -159,7 +159,7 @@ def test_a_subscription_above_the_limit_is_refused(tmp_path: Path) -> None:
         assert process.poll() is None
         client = stack.enter_context(ZmqRaftClient(url, secret=SECRET))
         client.request_update(new_request_id(), b"after")
-        assert subscriber.get(PATIENCE_S).index == 2
+        assert subscriber.get(WAIT_TIMEOUT_S).index == 2
 
 
 def test_a_message_above_the_limit_ends_the_connection(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
                 """Return the memory of the peers after ``count`` more answers, with updates in between."""
                 until = hostile.answered + count
                 while hostile.answered < until:
-                    client.request_update(None, b"meanwhile", deadline_s=PATIENCE_S)
+                    client.request_update(None, b"meanwhile", timeout=WAIT_TIMEOUT_S)
                 return [resident_kib(process.pid) for process in processes]
 
             attacked(COUNT // 4)
@@ -256,7 +256,7 @@ def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path, monkeyp
     settings = cluster_settings(tmp_path, 2)[0]
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other, build_peer(settings):
         other.linger = 0
-        other.rcvtimeo = int(PATIENCE_S * 1000)
+        other.rcvtimeo = int(WAIT_TIMEOUT_S * 1000)
         other.bind(settings.peers[1].url)
         identity, message_id, *request = other.recv_multipart()
         assert request[1] == SECRET

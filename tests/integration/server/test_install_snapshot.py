@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import PATIENT, SECRET, RawClient, admitted, cluster_settings, wait_for
+from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, admitted, cluster_settings, wait_for
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.errors import PeerFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
@@ -69,7 +69,7 @@ class Leader:
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
-    settings = admitted(cluster_settings(tmp_path, 2, **PATIENT)[0])
+    settings = admitted(cluster_settings(tmp_path, 2, **RELAXED_TIMEOUTS)[0])
     return dataclasses.replace(settings, broadcast=dataclasses.replace(settings.broadcast, url=None))
 
 

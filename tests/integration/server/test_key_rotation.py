@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S, free_ports, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
 from support.hostile import RawConnection
 from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_peer, wait_for
 from zmqraft import constants
@@ -72,7 +72,7 @@ class Load(threading.Thread):
 
     def __init__(self, urls: Sequence[str | tuple[str, str]], keys: Path | None) -> None:
         super().__init__(daemon=True)
-        self._client = ZmqRaftClient(urls, secret=SECRET, keys=keys, deadline_s=PATIENCE_S)
+        self._client = ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S)
         self._is_stopping = False
         self.count = 0
         self.error: Exception | None = None
@@ -93,7 +93,7 @@ class Load(threading.Thread):
 
     def __exit__(self, *error: object) -> None:
         self._is_stopping = True
-        self.join(PATIENCE_S)
+        self.join(WAIT_TIMEOUT_S)
         assert self.error is None
 
     def wait_for_more(self) -> None:
@@ -133,7 +133,7 @@ def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
                 # The next step would lock out programs without keys, so nobody should be told to hurry.
                 assert b"disagree" not in run_command("doctor", "-c", config).stdout
                 assert run_command("config", "-c", config).stderr == b""
-                result = run_command("config", "-c", config, "--addresses", "--timeout", str(PATIENCE_S))
+                result = run_command("config", "-c", config, "--addresses", "--timeout", str(WAIT_TIMEOUT_S))
                 assert result.returncode == 0, result.stderr.decode()
                 cluster.wait_until_equal()
                 load.wait_for_more()
@@ -157,10 +157,10 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
     with running([*(with_keys(each, addresses, keys) for each in settings[:2]), settings[2]]) as cluster:
         urls = [(peer.id, peer.url) for peer in addresses]
         leader = cluster.leader()
-        with ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as client:
+        with ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as client:
             for target_id in ("1", "2", "3"):
                 if target_id != leader.id:
-                    leader.transfer_leadership(target_id).result(PATIENCE_S)
+                    leader.transfer_leadership(target_id).result(WAIT_TIMEOUT_S)
                     leader = cluster.leader()
                 client.request_update(None, b"data")
             with pytest.raises(RequestError, match="needs the public key of the peer, like the others"):
@@ -210,7 +210,7 @@ def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is
         peers = [replace(peer, url=members[peer.id]) for peer in settings[0].peers]
         with (
             ThreadPoolExecutor(1) as executor,
-            ZmqRaftClient([*members.items()], secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as admin,
+            ZmqRaftClient([*members.items()], secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin,
         ):
             # Without the third peer, the change needs the second one, with its new key.
             change = executor.submit(admin.request_config_update, None, [*members.items()])
@@ -218,9 +218,9 @@ def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is
             cluster.peers["2"].close()
             cluster.settings["2"] = replace(settings[1], peers=tuple(peers), keys=new_key)
             cluster.start("2")
-            change.result(PATIENCE_S)
+            change.result(WAIT_TIMEOUT_S)
             if cluster.leader().id != "2":
-                cluster.leader().transfer_leadership("2").result(PATIENCE_S)
+                cluster.leader().transfer_leadership("2").result(WAIT_TIMEOUT_S)
             cluster.settings["3"] = replace(settings[2], peers=tuple(peers)) if is_new else settings[2]
             cluster.start("3")
             index = admin.request_update(None, b"data")
@@ -251,7 +251,7 @@ def test_changes_that_would_separate_the_members(tmp_path: Path) -> None:
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 2, keys=keys)
     urls = [(each.id, each.url) for each in settings]
-    with running(settings), ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", deadline_s=PATIENCE_S) as admin:
+    with running(settings), ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin:
         for members, reason in {
             (*urls, ("3", "tcp://127.0.0.1:1")): "needs the public key of the peer",
             (("1", with_key(urls[0][1], "")),): "must be consistent",
@@ -269,13 +269,13 @@ def test_a_subscriber_with_keys_needs_no_publisher(tmp_path: Path, caplog: pytes
     addresses = with_plain_urls(settings, keys)
     with (
         running([with_keys(settings[0], addresses, keys)]),
-        ZmqRaftSubscriber(addresses[0].url, secret=SECRET, keys=keys / "writer", deadline_s=PATIENCE_S) as subscriber,
-        ZmqRaftSubscriber(settings[0].url, secret=SECRET, deadline_s=PATIENCE_S) as plain_subscriber,
+        ZmqRaftSubscriber(addresses[0].url, secret=SECRET, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as subscriber,
+        ZmqRaftSubscriber(settings[0].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as plain_subscriber,
     ):
         for _ in range(2):
             index = subscriber.request_update(None, b"data")
             for each in (subscriber, plain_subscriber):
-                while each.get(PATIENCE_S).index < index:
+                while each.get(WAIT_TIMEOUT_S).index < index:
                     pass
     assert "cannot connect" not in caplog.text
 

@@ -103,7 +103,7 @@ def test_waiting_for_an_index_to_be_applied(tmp_path: Path) -> None:
     with running(tmp_path, 3, Sum) as peers:
         follower = next(peer for peer in peers if peer.state == "follower")
         ahead = follower.wait_applied(1000)
-        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, deadline_s=LONG_S) as client:
+        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, timeout=LONG_S) as client:
             index = client.request_update(None, b"7")
         assert follower.wait_applied(index).result(LONG_S) >= index
         assert follower.state_machine.sum == 7  # type: ignore[attr-defined]
@@ -128,13 +128,13 @@ def test_the_last_applied_index_includes_what_a_caller_has_waited_for(tmp_path: 
 
 def test_a_linearizable_read_here(tmp_path: Path) -> None:
     with running(tmp_path, 3, Sum) as peers:
-        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, deadline_s=LONG_S) as client:
+        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, timeout=LONG_S) as client:
             for number in range(1, 20):
                 index = client.request_update(None, b"1")
                 for peer in peers:
                     assert peer.read_index().result(LONG_S) >= index
                     assert peer.state_machine.sum == number  # type: ignore[attr-defined]
-        reading = peers[0].read_index(deadline_s=LONG_S)
+        reading = peers[0].read_index(timeout=LONG_S)
         reading.cancel()
         waiting = [peers[0].read_index() for _ in range(100)]
         assert {future.result(LONG_S) for future in waiting} == {index}
@@ -212,7 +212,7 @@ def test_deadlines_and_cancellation(tmp_path: Path) -> None:
     (settings, *_) = cluster_settings(tmp_path, 3)
     with build_peer(settings, state_machine=lambda _: Sum()) as alone:
         with pytest.raises(RequestTimeoutError):
-            alone.update(b"1", deadline_s=0.1).result(LONG_S)
+            alone.update(b"1", timeout=0.1).result(LONG_S)
         with pytest.raises(LocalProtocolError):
             alone.update(b"")
         cancelled = alone.update(b"1")
@@ -331,7 +331,7 @@ def test_a_state_machine_of_coroutines(tmp_path: Path) -> None:
             assert len(set(indexes)) == 20
             assert sorted(machine.data) == sorted(b"%d" % number for number in range(20))
             assert await peer.wait_applied(max(indexes)) >= max(indexes)
-            async with zmqraft.asyncio.ZmqRaftClient(peer.url, secret=settings.secret, deadline_s=LONG_S) as client:
+            async with zmqraft.asyncio.ZmqRaftClient(peer.url, secret=settings.secret, timeout=LONG_S) as client:
                 assert await client.request_message(b"count") == [b"20"]
             waiting = asyncio.ensure_future(peer.wait_closed())
             assert (peer.state, peer.leader_id, peer.error) == ("leader", "1", None)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.process_cluster import SECRET, ProcessCluster, check_entries
 from zmqraft.client import ZmqRaftClient
@@ -40,7 +40,7 @@ class SteadyWriter(threading.Thread):
 
     def run(self) -> None:
         try:
-            with ZmqRaftClient(self._urls, secret=SECRET, deadline_s=PATIENCE_S) as client:
+            with ZmqRaftClient(self._urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
                 waiting = []
                 due = time.monotonic()
                 while not self._stopping.is_set():
@@ -51,7 +51,7 @@ class SteadyWriter(threading.Thread):
                     due += 1 / RATE
                     self._stopping.wait(max(0.0, due - time.monotonic()))
                 for request_id, update in waiting:
-                    self.acknowledged[request_id] = update.result(PATIENCE_S)
+                    self.acknowledged[request_id] = update.result(WAIT_TIMEOUT_S)
         except BaseException as error:
             self.error = error
 
@@ -62,7 +62,7 @@ class SteadyWriter(threading.Thread):
 
     def stop(self) -> None:
         self._stopping.set()
-        self.join(2 * PATIENCE_S)
+        self.join(2 * WAIT_TIMEOUT_S)
         assert not self.is_alive()
         if self.error is not None:
             raise self.error
@@ -83,7 +83,7 @@ def change(cluster: ProcessCluster, client: ZmqRaftClient, ids: str) -> None:
 
 def wait_until_it_has(cluster: ProcessCluster, peer_id: str, index: int) -> None:
     with cluster.peer_client(peer_id) as client:
-        wait_for(lambda: client.request_log_info(deadline_s=PATIENCE_S).last_applied >= index, f"{index} on {peer_id}")
+        wait_for(lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).last_applied >= index, f"{index} on {peer_id}")
 
 
 def report(what: str, writer: SteadyWriter) -> None:
@@ -100,7 +100,7 @@ def test_a_client_follows_the_members(tmp_path: Path, monkeypatch: pytest.Monkey
     with contextlib.ExitStack() as stack:
         cluster = ProcessCluster(tmp_path, 1, stack)
         cluster.start()
-        client = stack.enter_context(ZmqRaftClient(cluster.urls["1"], secret=SECRET, deadline_s=PATIENCE_S))
+        client = stack.enter_context(ZmqRaftClient(cluster.urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S))
         client.request_update(None, b"alone")
         cluster.join("2", "3")
         change(cluster, cluster.client(), "123")
@@ -216,7 +216,7 @@ def test_a_peer_that_was_replaced_with_all_others_starts_again(tmp_path: Path) -
 
         def knows() -> bool:
             with cluster.peer_client("1") as peer:
-                return {peer_id for peer_id, _ in peer.request_config(deadline_s=PATIENCE_S).peers} == set("456")
+                return {peer_id for peer_id, _ in peer.request_config(timeout=WAIT_TIMEOUT_S).peers} == set("456")
 
         wait_for(knows, "1 to know")
         cluster.stop("1")

@@ -17,7 +17,7 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.local_cluster import PATIENT, SECRET, RawClient, cluster_settings, running_cluster, wait_for
+from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import (
@@ -71,7 +71,7 @@ def settings(tmp_path: Path) -> Settings:
 
 
 def client_of(peer: ZmqRaft) -> ZmqRaftClient:
-    return ZmqRaftClient(peer.url, secret=SECRET, deadline_s=60.0)
+    return ZmqRaftClient(peer.url, secret=SECRET, timeout=60.0)
 
 
 def volatile_peer(settings: Settings, machine: StateMachineBase, log: MemoryLog | None = None) -> ZmqRaft:
@@ -207,8 +207,8 @@ def test_a_command_of_the_program_takes_one_turn(settings: Settings, monkeypatch
         engine = peer.engine
         wait_for(lambda: engine.last_applied == 1, "the first entry")
         turns: list[float] = []
-        begin_turn = engine.begin_turn
-        monkeypatch.setattr(engine, "begin_turn", lambda *times: turns.append(times[0]) or begin_turn(*times))
+        begin_iteration = engine.begin_iteration
+        monkeypatch.setattr(engine, "begin_iteration", lambda *times: turns.append(times[0]) or begin_iteration(*times))
         for index in range(2, 52):
             peer.propose([(new_request_id(), b"data")])
             wait_for(lambda index=index: engine.last_applied == index, "the entry")  # type: ignore[misc]
@@ -279,19 +279,19 @@ def test_turns_that_only_commit_do_not_change_how_the_threads_of_libzmq_run() ->
             # Then at least one of the threads runs and has its name.
             receiver.recv()
         for entry_count, policy in ((100, os.SCHED_BATCH), (0, os.SCHED_BATCH), (1, os.SCHED_OTHER)):
-            threads.turned(entry_count)
+            threads.iteration_finished(entry_count)
             assert {os.sched_getscheduler(task) for task in threads.ids} == {policy}
 
 
 def test_a_slow_state_machine_does_not_hold_up_the_peer(tmp_path: Path) -> None:
     """The peer keeps leading and accepting updates, and the queue of entries to apply is bounded."""
     machine = Recorder()
-    settings = cluster_settings(tmp_path, 3, **PATIENT)
+    settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
     with build_peer(settings[1]), build_peer(settings[2]), volatile_peer(settings[0], machine) as slow:
         machine.may_apply.clear()
         urls = [each.url for each in settings[0].peers]
         try:
-            with ZmqRaftClient(urls, secret=SECRET, deadline_s=60.0) as client:
+            with ZmqRaftClient(urls, secret=SECRET, timeout=60.0) as client:
                 futures = [client.submit_update(bytes(100_000)) for _ in range(300)]
                 wait_for(lambda: slow.engine.raft.commit_index >= 300, "commits while nothing is applied")
                 term = slow.engine.raft.current_term

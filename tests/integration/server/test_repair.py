@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from support.command import PATIENCE_S
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.logs import batch_of, make_entry
 from support.process_cluster import SECRET, ProcessCluster
@@ -83,8 +83,8 @@ def test_a_damaged_peer_does_not_take_part(tmp_path: Path) -> None:
         wait_for(lambda: waiting.has_said("fetching entries 50 to 50"), "the search")
         with cluster.peer_client("2") as client:
             term = expected[-1].term
-            wait_for(lambda: client.request_log_info(deadline_s=PATIENCE_S).term > term, "an election")
-            info = client.request_log_info(deadline_s=PATIENCE_S)
+            wait_for(lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).term > term, "an election")
+            info = client.request_log_info(timeout=WAIT_TIMEOUT_S)
             assert not info.is_leader
         with socket.socket() as probe:
             assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0
@@ -162,7 +162,7 @@ def test_damage_while_it_runs(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3, 500) as (cluster, expected):
         cluster.start()
         client = cluster.client()
-        leader_id = client.request_config(deadline_s=PATIENCE_S).leader_id
+        leader_id = client.request_config(timeout=WAIT_TIMEOUT_S).leader_id
         assert leader_id is not None
         damage(cluster, leader_id, 200)
         client.close()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import PATIENCE_S, assert_fails_in_one_line, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
 from support.local_cluster import cluster_settings
 from support.logs import batch_of, make_entry
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -149,12 +149,12 @@ def test_a_peer_runs_again(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_
     restored: list[list[int]] = []
     (settings,) = cluster_settings(tmp_path, 1)
     with build_peer(settings, state_machine=lambda _: Machine()) as peer:
-        assert peer.update(b"1").result(PATIENCE_S) == 2
+        assert peer.update(b"1").result(WAIT_TIMEOUT_S) == 2
         update = peer.update(b"7")
-        assert peer.wait_closed(PATIENCE_S)
+        assert peer.wait_closed(WAIT_TIMEOUT_S)
         assert isinstance(peer.error, PeerFailedError)
     with pytest.raises(ClosedError):
-        update.result(PATIENCE_S)
+        update.result(WAIT_TIMEOUT_S)
     (record,) = [record for record in caplog.records if record.levelname == "CRITICAL"]
     assert "the state machine failed on entry 3 (type STATE" in record.getMessage()
     assert record.exc_info
@@ -162,7 +162,7 @@ def test_a_peer_runs_again(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_
     skip_entries(settings.data, [3])
     assert compact_offline(settings, Machine, index=3, force=True).index == 3
     with build_peer(settings, state_machine=lambda _: Machine()) as peer:
-        assert peer.update(b"8").result(PATIENCE_S) > 3
+        assert peer.update(b"8").result(WAIT_TIMEOUT_S) > 3
     assert restored == [[1, 2, 3]]
 
 

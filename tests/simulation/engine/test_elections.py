@@ -67,11 +67,11 @@ def test_a_vote_is_on_disk_before_it_is_told() -> None:
     peer.running.receive([b"client", b"\1", *vote_request("2", 7)], cluster.now, cluster.wall)
     assert peer.running.raft.voted_for == "2"
     assert peer.persistence.voted_for is None
-    assert peer.running.begin_turn(cluster.now, cluster.wall) == []
+    assert peer.running.begin_iteration(cluster.now, cluster.wall) == []
     with pytest.raises(InvariantError):
         peer.running.take_replies()
     assert (peer.persistence.current_term, peer.persistence.voted_for) == (7, "2")
-    peer.running.finish_turn(cluster.now)
+    peer.running.finish_iteration(cluster.now)
     assert len(peer.running.take_replies()) == 2
 
 

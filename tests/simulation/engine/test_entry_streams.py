@@ -12,7 +12,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_req
 from zmqraft.protocol.entries_flow import EntriesFlow, encode_position
 from zmqraft.server.engine.clients import entry_streams
 from zmqraft.server.engine.clients.backpressure import CLIENT_SIZE_MAX, TOTAL_SIZE_MAX, UnreadReplies
-from zmqraft.server.engine.clients.entry_streams import STREAMS_PER_CONNECTION_MAX, TURN_SIZE_MAX, EntryStreams
+from zmqraft.server.engine.clients.entry_streams import ITERATION_SIZE_MAX, STREAMS_PER_CONNECTION_MAX, EntryStreams
 from zmqraft.storage import MemoryLog, MemorySnapshot
 
 ROUTE = (b"client", b"\1")
@@ -174,7 +174,7 @@ def test_a_stream_waits_for_its_client_to_read(
     unread: dict[bytes, int], goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even a stream of a single reply waits, although it needs no acknowledgement."""
-    monkeypatch.setattr(entry_streams, "TURN_SIZE_MAX", 2 * TOTAL_SIZE_MAX)
+    monkeypatch.setattr(entry_streams, "ITERATION_SIZE_MAX", 2 * TOTAL_SIZE_MAX)
     server = Server([10] * 7)
     for identity, size in unread.items():
         server.unread.count(identity, size)
@@ -202,7 +202,7 @@ def test_replies_to_many_requests_are_spread_over_several_turns() -> None:
         assert list(server.streams.resume(server.now)) == []
         server.unread.taken()
         turns.append(len(list(server.streams.resume(server.now))))
-    assert turns == [TURN_SIZE_MAX // size] * 6
+    assert turns == [ITERATION_SIZE_MAX // size] * 6
 
 
 def test_streams_that_go_on_do_not_keep_those_that_wait_from_their_turn() -> None:
@@ -217,7 +217,7 @@ def test_streams_that_go_on_do_not_keep_those_that_wait_from_their_turn() -> Non
         replies += server.streams.resume(0)
         server.unread.taken()
         ready = [(frames[0], frames[1]) for frames, _ in replies]
-        assert len(ready) == TURN_SIZE_MAX // size
+        assert len(ready) == ITERATION_SIZE_MAX // size
         for route in ready:
             read[route] += 1
     assert set(read.values()) == {3}
@@ -300,28 +300,28 @@ def test_a_connection_has_a_few_streams_and_others_have_theirs() -> None:
     assert sum(len(each) > 0 for each in replies) == STREAMS_PER_CONNECTION_MAX
 
 
-@pytest.mark.parametrize(("is_ours", "least_replies"), [(False, 30), (True, 8)])
-def test_a_whole_log_arrives_packed_or_not(is_ours: bool, least_replies: int) -> None:
+@pytest.mark.parametrize(("is_zmqraft", "least_replies"), [(False, 30), (True, 8)])
+def test_a_whole_log_arrives_packed_or_not(is_zmqraft: bool, least_replies: int) -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     leader = cluster.leader()
     ids = [cluster.update(leader.id, bytes(size)) for size in (1000, 50_000, 1) * 40]
     cluster.run_until(lambda: cluster.committed(ids[-1]))
     flow = EntriesFlow(0)
-    cluster.request(leader.id, b"\5", encode_position(SECRET, flow.position, is_ours=is_ours))
+    cluster.request(leader.id, b"\5", encode_position(SECRET, flow.position, is_zmqraft=is_zmqraft))
     received, count, finished = [], 0, False
     while not finished:
         cluster.run(0.001)
         status, value, last_index, rest = Protocols.REQUEST_ENTRIES.decode_response(
             cluster.client_replies[b"\5"][count]
         )
-        assert (value is True) == is_ours
+        assert (value is True) == is_zmqraft
         reply = flow.receive_entries(status, value, last_index, rest)
         assert isinstance(reply.item, EntryBatch)
         received += reply.item
         count, finished = count + 1, reply.finished
         if reply.acknowledgement is not None:
-            cluster.request(leader.id, b"\5", encode_position(SECRET, reply.acknowledgement, is_ours=is_ours))
+            cluster.request(leader.id, b"\5", encode_position(SECRET, reply.acknowledgement, is_zmqraft=is_zmqraft))
     assert received == leader.entries()
     assert count >= least_replies
     assert len(cluster.client_replies[b"\5"]) == count

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import PATIENT, running_cluster, wait_for
+from support.local_cluster import RELAXED_TIMEOUTS, running_cluster, wait_for
 from support.virtual_cluster import SECRET, Peer, VirtualCluster
 from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import CAPABILITIES, COMMIT_NOTICE, UPDATES
@@ -241,13 +241,13 @@ class TestWhatAFollowerBelieves:
 
 def test_real_peers_learn_of_each_other_also_under_load(tmp_path: Path) -> None:
     """With ZMQ_SNDHWM 1, a DEALER has no room for a question right after a request, so all questions were lost."""
-    with running_cluster(tmp_path, 3, **PATIENT) as peers:
+    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
         leader = next(peer for peer in peers if peer.state == "leader")
-        with ZmqRaftClient([peer.url for peer in peers], secret=leader.secret, deadline_s=60.0) as client:
+        with ZmqRaftClient([peer.url for peer in peers], secret=leader.secret, timeout=60.0) as client:
 
             def busy_until_known() -> bool:
                 list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
-                return all(peer.is_ours for peer in leader.engine._calls.peers.values())
+                return all(peer.is_zmqraft for peer in leader.engine._calls.peers.values())
 
             wait_for(busy_until_known, "an answer to the question for capabilities")
 
@@ -266,7 +266,7 @@ def test_a_peer_that_was_away_is_known_again_while_it_catches_up() -> None:
     # After such a long silence, the leader asks only once a minute.
     cluster.run(200.0)
     cluster.start(behind)
-    cluster.run_until(lambda: leader.running._calls.is_ours(behind), seconds=1.0)
+    cluster.run_until(lambda: leader.running._calls.is_zmqraft(behind), seconds=1.0)
     assert cluster.peers[behind].log.last_index < last - 100
 
 
@@ -317,7 +317,7 @@ def test_a_peer_of_zmq_raft_is_never_told_of_a_commit_beyond_the_previous_index(
 
 def propose(peer: Peer, *updates: tuple[bytes, bytes]) -> None:
     """Let the program of a peer propose updates: request ids and data."""
-    peer.call_soon(lambda: peer.running.receive_own(updates, peer.now(), peer.wall_seconds()))
+    peer.call_soon(lambda: peer.running.receive_local_updates(updates, peer.now(), peer.wall_seconds()))
 
 
 def test_a_follower_passes_on_the_updates_of_its_program() -> None:
@@ -328,7 +328,7 @@ def test_a_follower_passes_on_the_updates_of_its_program() -> None:
     cluster.commit(b"first")
     cluster.run(1.0)
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
-    assert follower.running.takes_own
+    assert follower.running.accepts_local_updates
     for _ in range(2):
         began = cluster.now
         propose(follower, *((new_request_id(cluster.wall), data) for data in (b"one", b"two")))
@@ -383,11 +383,11 @@ def test_a_leader_that_may_be_zmq_raft_gets_no_updates() -> None:
     follower = Follower()
     follower.append(3, 2)
     updates = iter([(new_request_id(follower.cluster.wall), b"data")])
-    assert not follower.peer.running.takes_own
-    follower.peer.call_soon(lambda: follower.peer.running.receive_own(updates, 0.0, 0.0))
+    assert not follower.peer.running.accepts_local_updates
+    follower.peer.call_soon(lambda: follower.peer.running.receive_local_updates(updates, 0.0, 0.0))
     follower.cluster.run(0.01)
     assert next(updates, None) is None
     follower.cluster.inject("1", 0xFFFFFFFF, Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, "2", b"run"))
     follower.append(3, 2)
-    assert follower.peer.running.takes_own
+    assert follower.peer.running.accepts_local_updates
     assert [frames for *_, frames in follower.cluster.sent if frames[1] == UPDATES] == []

@@ -1,4 +1,4 @@
-"""In short turns, an engine skips what has nothing to do while the cluster is stable (`Engine._next_full_turn`)."""
+"""On the fast path, an engine skips the steps that have nothing to do while the cluster is stable."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def stable_cluster() -> tuple[VirtualCluster, Peer, Peer]:
 
 def test_updates_need_only_short_turns() -> None:
     cluster, _, _ = stable_cluster()
-    turns, short_turns = cluster.turns, cluster.short_turns
+    turns, fast_iterations = cluster.turns, cluster.fast_iterations
     for number in range(3):
         cluster.commit(b"%d" % number)
-    assert cluster.turns - turns == cluster.short_turns - short_turns >= 9
+    assert cluster.turns - turns == cluster.fast_iterations - fast_iterations >= 9
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_unusual_messages_need_a_full_turn(frames: list[bytes]) -> None:
     for peer in (leader, follower):
         peer.deliver("", [b"somebody", new_request_id(cluster.wall)[:3], *frames])
         cluster.run(0.0)
-        assert not peer.running.is_short
+        assert not peer.running.on_fast_path
 
 
 def test_a_new_term_is_stored_before_the_reply() -> None:
@@ -66,7 +66,7 @@ def test_a_refused_message_may_end_leadership() -> None:
     cluster.run(0.0)
     assert leader.term == term - 1
     assert leader.persistence.current_term == leader.term
-    assert not leader.running.is_short
+    assert not leader.running.on_fast_path
 
 
 def test_a_leader_leaves_only_the_answers_to_heartbeats_unread() -> None:
@@ -74,11 +74,11 @@ def test_a_leader_leaves_only_the_answers_to_heartbeats_unread() -> None:
     cluster, leader, _ = stable_cluster()
 
     def rests() -> bool:
-        return leader.running.rests_until(cluster.now) > cluster.now
+        return leader.running.idle_until(cluster.now) > cluster.now
 
     cluster.run_until(rests)
     # It has to send the next ones in time.
-    assert leader.running.rests_until(cluster.now) < cluster.now + 0.1
+    assert leader.running.idle_until(cluster.now) < cluster.now + 0.1
     cluster.update(leader.id, b"data")
     cluster.run(0.0)
     assert not rests()

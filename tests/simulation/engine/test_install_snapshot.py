@@ -58,7 +58,7 @@ def check_same(cluster: VirtualCluster) -> None:
 
 
 def chunks_to(cluster: VirtualCluster, peer_id: str) -> list[list[bytes]]:
-    types = (constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT)
+    types = (constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT)
     return [frames for _, target, frames in cluster.sent if target == peer_id and frames[1] in types]
 
 
@@ -143,7 +143,7 @@ def test_a_chunk_that_comes_twice_counts_once() -> None:
 
     def twice(source: str, target: str, frames: list[bytes]) -> None:
         deliver(source, target, frames)
-        if frames[1] == constants.OWN_INSTALL_SNAPSHOT:
+        if frames[1] == constants.EXTENDED_INSTALL_SNAPSHOT:
             seen.append(frames)
             deliver(source, target, frames)
 
@@ -169,8 +169,10 @@ def test_another_leader_begins_anew() -> None:
     cluster.run_until(lambda: len(chunks_to(cluster, behind.id)) > before)
 
     def request(frames: list[bytes]) -> list[object]:
-        own = frames[1] == constants.OWN_INSTALL_SNAPSHOT
-        return list((Protocols.OWN_INSTALL_SNAPSHOT if own else Protocols.INSTALL_SNAPSHOT).decode_request(frames[1:]))
+        own = frames[1] == constants.EXTENDED_INSTALL_SNAPSHOT
+        return list(
+            (Protocols.EXTENDED_INSTALL_SNAPSHOT if own else Protocols.INSTALL_SNAPSHOT).decode_request(frames[1:])
+        )
 
     first = request(chunks_to(cluster, behind.id)[before])
     assert first[2:4] == [other.id, other.term]
@@ -198,8 +200,8 @@ def test_an_older_snapshot_is_not_taken() -> None:
     (reply,) = cluster.client_replies[b"\7"]
     assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (leader.term, None)
     # Our leaders are told that the peer needs no more of it.
-    own = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
-        constants.OWN_INSTALL_SNAPSHOT, SECRET, leader.id, *numbers, b"x" * 50, 0
+    own = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
+        constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, leader.id, *numbers, b"x" * 50, 0
     )
     cluster.request(one.id, b"\10", own)
     cluster.run(0.01)
@@ -379,8 +381,8 @@ def test_an_impossible_chunk_is_dropped(numbers: tuple[int, int, int, int, int])
 def test_a_context_that_does_not_decode_is_dropped(context: bytes) -> None:
     cluster = VirtualCluster(2)
     cluster.start("1")
-    request = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
-        constants.OWN_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
+    request = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
+        constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
     )
     cluster.request("1", b"\7", request)
     cluster.run(0.01)
@@ -415,8 +417,8 @@ def test_a_snapshot_with_a_configuration_that_has_no_room_for_the_peer_makes_it_
     context = b"CONF" + (lambda data: len(data).to_bytes(4, "little") + data + bytes(-len(data) % 4))(
         encode_json({"index": 5, "peers": peers})
     )
-    request = Protocols.OWN_INSTALL_SNAPSHOT.encode_request(
-        constants.OWN_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
+    request = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
+        constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
     )
     cluster.request("1", b"\7", request)
     cluster.run(0.01)
@@ -432,10 +434,10 @@ def test_a_snapshot_with_a_configuration_that_has_no_room_for_the_peer_makes_it_
 class TestOutgoing:
     """The leader's side, with replies that peers of zmq-raft have really given."""
 
-    def offsets(self, replies: list[int | None], *, is_own: bool = False) -> list[tuple[int, int, bytes]]:
+    def offsets(self, replies: list[int | None], *, is_extended: bool = False) -> list[tuple[int, int, bytes]]:
         """Return offset, size and data of each chunk, until the peer has everything or there are no more replies."""
-        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b"0123456789"), is_own=is_own)
-        protocol = Protocols.OWN_INSTALL_SNAPSHOT if is_own else Protocols.INSTALL_SNAPSHOT
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b"0123456789"), is_extended=is_extended)
+        protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
         sent = []
         for reply in replies:
             sent.append(protocol.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6:9])
@@ -452,7 +454,7 @@ class TestOutgoing:
 
     def test_the_end_may_be_said_by_an_offset(self) -> None:
         assert [chunk[0] for chunk in self.offsets([None, None, 10])] == [0, 4, 8]
-        assert [chunk[0] for chunk in self.offsets([10], is_own=True)] == [0]
+        assert [chunk[0] for chunk in self.offsets([10], is_extended=True)] == [0]
 
     def test_what_another_leader_has_sent_is_forgotten(self) -> None:
         """A peer of zmq-raft may have 8 bytes from another leader, and keeps saying so when it gets offset 0.
@@ -464,20 +466,20 @@ class TestOutgoing:
 
     def own(self, count: int) -> OutgoingSnapshot:
         """Return a snapshot of five chunks for one of our peers, with ``count`` of them in flight."""
-        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, bytes(20)), is_own=True)
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, bytes(20)), is_extended=True)
         for _ in range(count):
             outgoing.next_chunk(4, SECRET, "2", 1)
         return outgoing
 
     def next_offset(self, outgoing: OutgoingSnapshot) -> int:
-        return int(Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6])
+        return int(Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6])
 
     def test_two_may_be_under_way(self) -> None:
         outgoing = self.own(2)
         assert not outgoing.answered(1, 4)
         assert self.next_offset(outgoing) == 8
         assert not outgoing.answered(2, 12)
-        assert not outgoing.is_under_way
+        assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
     def test_a_lost_one_takes_those_behind_it_along(self) -> None:
@@ -488,7 +490,7 @@ class TestOutgoing:
         outgoing = self.own(3)
         assert not outgoing.answered(1, 4)
         assert not outgoing.answered(1, 4)
-        assert not outgoing.is_under_way
+        assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 4
 
     def test_what_is_given_up_begins_behind_what_was_acknowledged(self) -> None:
@@ -505,7 +507,7 @@ class TestOutgoing:
     def test_a_repeated_one_may_be_answered_from_further_on(self) -> None:
         outgoing = self.own(2)
         assert not outgoing.answered(1, 8)
-        assert outgoing.is_under_way
+        assert outgoing.is_in_flight
         assert self.next_offset(outgoing) == 8
 
     def test_what_was_given_up_may_have_come(self) -> None:
@@ -514,21 +516,21 @@ class TestOutgoing:
         outgoing.lost()
         assert self.next_offset(outgoing) == 0
         assert not outgoing.answered(1, 12)
-        assert not outgoing.is_under_way
+        assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
     def test_what_did_not_come_from_here_is_forgotten(self) -> None:
         """The peer has 12 bytes, but this leader has sent only 8, so the others come from somewhere else."""
         outgoing = self.own(2)
         assert not outgoing.answered(1, 12)
-        request = Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
+        request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 21, bytes(1))
         assert not outgoing.answered(1, 1)
-        request = Protocols.OWN_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
+        request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 20, bytes(4))
 
     def test_there_is_no_more_when_all_was_sent(self) -> None:
-        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b""), is_own=False)
+        outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b""), is_extended=False)
         assert outgoing.has_more
         outgoing.next_chunk(4, SECRET, "2", 1)
         assert not outgoing.has_more

@@ -13,7 +13,7 @@ def known(cluster: VirtualCluster) -> Peer:
     """Wait until the leader knows which peers run zmqraft, and return it."""
     leader = cluster.leader()
     rest = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
-    cluster.run_until(lambda: all(leader.running._calls.is_ours(peer_id) for peer_id in rest))
+    cluster.run_until(lambda: all(leader.running._calls.is_zmqraft(peer_id) for peer_id in rest))
     return leader
 
 
@@ -35,7 +35,7 @@ def test_the_target_leads_at_once(size: int, seed: int) -> None:
     cluster.run_until(lambda: target.role == "leader")
     assert cluster.now - before < 0.05
     assert target.term == term + 1
-    cluster.run_until(lambda: leader.running.raft.leader_id == target.id and not leader.running.is_making_way)
+    cluster.run_until(lambda: leader.running.raft.leader_id == target.id and not leader.running.is_transferring)
     assert leader.role == "follower"
     cluster.commit(b"after")
 
@@ -56,7 +56,7 @@ def test_the_target_gets_what_it_lacks_first() -> None:
     for number in range(20):
         cluster.commit(b"%d" % number)
     cluster.heal()
-    cluster.run_until(lambda: leader.running._calls.is_ours(target.id), 10.0)
+    cluster.run_until(lambda: leader.running._calls.is_zmqraft(target.id), 10.0)
     for number in range(20):
         cluster.update(leader.id, b"more %d" % number)
     cluster.transfer(target.id)
@@ -74,7 +74,7 @@ def test_clients_that_wait_are_answered_by_who_leads_then() -> None:
     for number in range(10):
         cluster.run(0.001)
         during.append(cluster.update(leader.id, b"during %d" % number))
-    cluster.run_until(lambda: not leader.running.is_making_way)
+    cluster.run_until(lambda: not leader.running.is_transferring)
     cluster.run(0.1)
     for request_id in [*before, *during]:
         result = cluster.result(request_id)
@@ -102,7 +102,7 @@ def test_an_update_that_another_leader_overwrites_is_refused() -> None:
     cluster.heal()
     for number in range(5):
         cluster.update(cluster.leader().id, b"%d" % number)
-    cluster.run_until(lambda: not leader.running.is_making_way)
+    cluster.run_until(lambda: not leader.running.is_transferring)
     cluster.run(0.5)
     assert cluster.result(request_id) is not None
     assert cluster.committed(request_id) is None
@@ -117,7 +117,7 @@ def test_a_target_that_is_not_there_keeps_the_leader() -> None:
     cluster.transfer(target.id)
     cluster.run(0.1)
     request_id = cluster.update(leader.id, b"waits")
-    cluster.run_until(lambda: not leader.running.is_making_way)
+    cluster.run_until(lambda: not leader.running.is_transferring)
     cluster.run_until(lambda: cluster.committed(request_id))
     assert (leader.role, leader.term) == ("leader", term)
 
@@ -137,14 +137,14 @@ def test_the_target_must_be_another_member() -> None:
     for target_id in (leader.id, "4"):
         with pytest.raises(ValueError, match="leadership can be transferred to one of"):
             leader.running.begin_transfer(target_id, cluster.now, "test", must=False)
-    assert not leader.running.is_making_way
+    assert not leader.running.is_transferring
 
 
 def test_who_does_not_lead_does_nothing() -> None:
     cluster, leader = started()
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
     follower.running.begin_transfer(None, cluster.now, "test", must=True)
-    assert not follower.running.is_making_way
+    assert not follower.running.is_transferring
 
 
 @pytest.mark.parametrize("what", ["leader", "term", "target"])

@@ -11,7 +11,7 @@ import pytest
 
 from support.invariants import Invariants
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
-from zmqraft.constants import ABSENT, OWN_INSTALL_SNAPSHOT
+from zmqraft.constants import ABSENT, EXTENDED_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
@@ -94,7 +94,7 @@ def test_the_clients_of_a_leader_that_is_removed_are_sent_to_the_next(caplog: py
 
     def update() -> bool:
         updates.append(cluster.update(leader.id, b"%d" % len(updates)))
-        return leader.role == "client" and not leader.running.is_making_way
+        return leader.role == "client" and not leader.running.is_transferring
 
     while not update():
         cluster.run(0.002)
@@ -318,7 +318,7 @@ class TestJoining:
         last = max(cluster.commit(b"update %d" % number) for number in range(50))
         one.compact(last)
         cluster.start("4")
-        cluster.run_until(lambda: four.running._catching_up._incoming.offset > 500)
+        cluster.run_until(lambda: four.running._catch_up._incoming.offset > 500)
         cluster.cut = {("1", "4"), ("4", "1")}
         cluster.run(0.1)
         last = max(cluster.commit(b"more %d" % number) for number in range(50))
@@ -508,7 +508,7 @@ def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
     cluster.start("3")
     three = cluster.peers["3"]
     cluster.run_until(
-        lambda: sum(to == "3" and frames[1] == OWN_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5
+        lambda: sum(to == "3" and frames[1] == EXTENDED_INSTALL_SNAPSHOT for _, to, frames in cluster.sent) > 5
     )
     assert three.log.snapshot.index == 0
     cluster.change(ids)

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
-from zmqraft.constants import CAPABILITIES, OWN_APPEND_SIZE_MAX, PACKED_APPEND
+from zmqraft.constants import CAPABILITIES, PACKED_APPEND, PACKED_APPEND_SIZE_MAX
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, encode_uint, new_request_id
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
@@ -175,7 +175,7 @@ def test_a_member_that_is_added_again_is_asked_at_once_whether_it_is_ours() -> N
     cluster.change(cluster.ids)
     cluster.run(0.5)
     assert cluster.leader() is leader
-    assert leader.running._calls.is_ours(replaced)
+    assert leader.running._calls.is_zmqraft(replaced)
 
 
 def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> None:
@@ -185,16 +185,16 @@ def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> N
     leader = cluster.leader()
     other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
     cluster.run(1.0)
-    assert leader.running._calls.peers[other].append_size_max == OWN_APPEND_SIZE_MAX
+    assert leader.running._calls.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
     cluster.partition()
     cluster.run(2.0)
-    assert leader.running._calls.is_ours(other)
+    assert leader.running._calls.is_zmqraft(other)
     cluster.run(1.0)
     assert leader.role == "leader"
-    assert not leader.running._calls.is_ours(other)
+    assert not leader.running._calls.is_zmqraft(other)
     cluster.heal()
     cluster.run(1.0)
-    assert leader.running._calls.peers[other].append_size_max == OWN_APPEND_SIZE_MAX
+    assert leader.running._calls.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
 
 
 def test_the_leader_sends_one_entry_at_a_time_while_the_match_is_not_known() -> None:
@@ -241,7 +241,7 @@ class TestFollower:
         engine = follower.peer.running
         now, wall = follower.cluster.now, follower.cluster.wall
         engine.receive([b"leader", b"\x09", *append(1, 1, 1, 0, entry(2, 1))], now, wall)
-        engine.begin_turn(now, wall)
+        engine.begin_iteration(now, wall)
         with pytest.raises(InvariantError, match="on disk"):
             engine.take_replies()
         assert follower.peer.log.crash().last_index == 1
@@ -398,9 +398,9 @@ class TestLinks:
         assert link.deadline == 0.05
         assert link.resend(0.06) == ([b"\1", b"?"], entries)
         assert link.deadline == pytest.approx(0.11)
-        assert link.answered_by(b"\1") == 1
+        assert link.acknowledged_by(b"\1") == 1
         link.give_up()
-        assert link.answered_by(b"\1") == 0
+        assert link.acknowledged_by(b"\1") == 0
         assert link.deadline == math.inf
         assert link.request([b"?"], None, 0.05, 0.0)[0][0] == b"\2"
         link._numbers = count(2**24 - 1)
@@ -411,11 +411,11 @@ class TestLinks:
         link = RemotePeer("2", 8192, count(1))
         for number in range(3):
             link.request([b"+"], None, 0.1, number / 100)
-        assert [link.answered_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]
+        assert [link.acknowledged_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]
         link.close_requests(2, 0.05)
         assert len(link.outstanding) == 1
         assert link.deadline == pytest.approx(0.15)
-        assert link.answered_by(b"\2") == 0
+        assert link.acknowledged_by(b"\2") == 0
         assert link.resend(0.2)[0] == [b"\3", b"+"]
         link.close_requests(1, 0.25)
         assert link.deadline == math.inf
@@ -440,7 +440,9 @@ class TestLinks:
         cluster.run_until(lambda: cluster.peers["1"].role == role)
         cluster.run(0.1)
         engine.receive([b"p", b"\1", *append(99, 0, 0, 0)], cluster.now, cluster.wall)
-        resets = [action.peer_id for action in engine.begin_turn(cluster.now, cluster.wall) if action.message is None]
+        resets = [
+            action.peer_id for action in engine.begin_iteration(cluster.now, cluster.wall) if action.message is None
+        ]
         assert sorted(resets) == expected
 
 

@@ -85,8 +85,8 @@ def test_a_repetition_before_the_commit_is_accepted_and_answered_on_its_own_rout
     now, wall = cluster.now, cluster.wall
     leader.running.receive([b"old route", request_id, *frames], now, wall)
     leader.running.receive([b"new route", request_id, *frames], now, wall)
-    leader.running.begin_turn(now, wall)
-    leader.running.finish_turn(now)
+    leader.running.begin_iteration(now, wall)
+    leader.running.finish_iteration(now)
     assert list(leader.running.take_replies()) == [[b"new route", request_id, b"\1"]]
     cluster.run(0.5)
     assert replies(cluster, request_id) == [(True, 2)]
@@ -337,7 +337,7 @@ def test_a_client_cannot_use_all_room(
 ) -> None:
     """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
     monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1600)
-    cluster.limits.uncommitted_count_max, cluster.limits.crowded_count_min = count_max, count_max // 2
+    cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = count_max, count_max // 2
     leader, data = cluster.leader(), bytes(size)
     for _ in range(2):  # What was committed no longer counts.
         before = leader.running.dropped.copy()

@@ -41,9 +41,9 @@ def test_a_difference_is_found_and_named(written: list[LogEntry], reason: str) -
 def test_an_interruption_ends_a_wait_that_would_last() -> None:
     with Interruption() as interruption:
         interruption.check()
-        assert interruption.wait_for(lambda: "found", "nothing was found", deadline_s=0.0) == "found"
+        assert interruption.wait_for(lambda: "found", "nothing was found", timeout=0.0) == "found"
         with pytest.raises(DemoError, match="nothing was found within 0 s"):
-            interruption.wait_for(lambda: None, "nothing was found", deadline_s=0.0)
+            interruption.wait_for(lambda: None, "nothing was found", timeout=0.0)
         os.kill(os.getpid(), signal.SIGTERM)
         with pytest.raises(click.Abort):
-            interruption.wait_for(lambda: None, "nothing was found", deadline_s=1e9)
+            interruption.wait_for(lambda: None, "nothing was found", timeout=1e9)

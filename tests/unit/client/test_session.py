@@ -130,7 +130,7 @@ class TestFindingTheLeader:
 
     def test_silent_peers_are_asked_forever_at_a_limited_rate(self) -> None:
         driver = Driver.following()
-        sink = driver.update(deadline_s=60)
+        sink = driver.update(timeout=60)
         driver.advance(59.9)
         asked = [message.url for message in driver.read()]
         passes = 1 + 59.9 / (3 * 4 * TIMEOUT_S + GRACE_S)  # the timeout doubles twice
@@ -228,7 +228,7 @@ class TestFindingTheLeader:
 
     def test_a_search_ends_with_the_last_request(self) -> None:
         driver = Driver.following()
-        sink = driver.update(deadline_s=0.1)
+        sink = driver.update(timeout=0.1)
         driver.advance(1)
         assert isinstance(sink.result, RequestTimeoutError)
         assert driver.session.url is None
@@ -552,7 +552,7 @@ class TestSilentLeader:
 class TestDeadlinesAndCancellation:
     def test_a_deadline_passes_at_its_time(self) -> None:
         driver = ready()
-        sink = driver.update(deadline_s=0.25, request_id=bytes(range(12)))
+        sink = driver.update(timeout=0.25, request_id=bytes(range(12)))
         driver.advance(0.25 - TICK)
         assert sink.pending
         driver.advance(TICK)
@@ -563,7 +563,7 @@ class TestDeadlinesAndCancellation:
 
     def test_without_a_leader_the_error_names_the_missing_peers(self) -> None:
         driver = Driver.following()
-        sink = driver.update(deadline_s=2 * TIMEOUT_S + GRACE_S / 2)
+        sink = driver.update(timeout=2 * TIMEOUT_S + GRACE_S / 2)
         driver.cluster_info(driver.read_one(b"^"), None)
         driver.advance(TIMEOUT_S)
         driver.advance(TIMEOUT_S)
@@ -588,7 +588,7 @@ class TestDeadlinesAndCancellation:
 
     def test_a_peer_that_answers_is_not_checked_after_a_deadline(self) -> None:
         driver = Driver.for_peer("1")
-        driver.update(deadline_s=0.3)
+        driver.update(timeout=0.3)
         update = driver.read_one(b"=")
         driver.advance(0.2)
         driver.accepted(update)
@@ -621,7 +621,7 @@ class TestDeadlinesAndCancellation:
     def test_many_deadlines_far_away_do_not_pile_up(self) -> None:
         driver = ready()
         for index in range(5000):
-            driver.update(deadline_s=3600)
+            driver.update(timeout=3600)
             driver.committed(driver.read_one(b"="), index + 2)
         assert len(driver.session._deadlines._heap) < 200
 
@@ -641,7 +641,7 @@ class TestTwins:
     @pytest.mark.parametrize("shorter", [0, 1, 2])
     def test_each_has_its_own_deadline(self, shorter: int) -> None:
         driver = ready()
-        sinks = [driver.update(request_id=self.ID, deadline_s=0.2 if n == shorter else 60) for n in range(3)]
+        sinks = [driver.update(request_id=self.ID, timeout=0.2 if n == shorter else 60) for n in range(3)]
         message = driver.read_one(b"=")
         driver.advance(0.3)
         assert [sink.pending for sink in sinks] == [n != shorter for n in range(3)]
@@ -838,7 +838,7 @@ class TestOnePeer:
         peers: list[tuple[str | None, str]] = [(None, URLS["1"]), (None, URLS["2"])]
         for wrong in (peers, []):
             with pytest.raises(ConfigurationError):
-                ClientSession(wrong, secret=b"", timeout_s=1, grace_delay_s=1, follows_leader=False)
+                ClientSession(wrong, secret=b"", timeout=1, grace_delay_s=1, follows_leader=False)
 
 
 class TestHeartbeat:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import COMPILED, PURE, module_over, twin
+from support.builds import COMPILED, PURE, build_module, module_over
 from support.golden import golden_values, load, protocol_name
 from support.outcomes import outcome
 from zmqraft.constants import ABSENT
@@ -66,7 +66,9 @@ def random_call(random: Random) -> Callable[[Any, Any], Any]:
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_twins_do_the_same(build: str, seed: int) -> None:
-    pure, compiled = ((twin("frames", b), module_over("zmqraft.protocol.schema", "frames", b)) for b in (PURE, build))
+    pure, compiled = (
+        (build_module("frames", b), module_over("zmqraft.protocol.schema", "frames", b)) for b in (PURE, build)
+    )
     random = Random(seed)
     refused = 0
     for number in range(OPERATIONS):

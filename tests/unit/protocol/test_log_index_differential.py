@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import COMPILED, PURE, twin
+from support.builds import COMPILED, PURE, build_module
 from support.fuzzing import mutated
 from support.outcomes import outcome
 from zmqraft.protocol.frames import encode_entry
@@ -201,7 +201,7 @@ class Operations:
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_twins_do_the_same(build: str, seed: int) -> None:
-    pure, compiled = Twin(twin("log_index", PURE)), Twin(twin("log_index", build))
+    pure, compiled = Twin(build_module("log_index", PURE)), Twin(build_module("log_index", build))
     operations = Operations(random.Random(seed))
     raised = entries = 0
     for number in range(OPERATIONS):

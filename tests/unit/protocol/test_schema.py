@@ -34,7 +34,7 @@ REQUESTS = {
     "REQUEST_WEB_MONITOR_URL": (b"W", b"secret"),
     "CAPABILITIES": (b"zmqraft", b"secret", "01", b"a run id"),
     "COMMIT_NOTICE": (b"zmqraft.commit", b"secret", "id", 7, 1234),
-    "OWN_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4, ["02"]),
+    "EXTENDED_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4, ["02"]),
     "PING": (b"zmqraft.ping", b"secret", "01", 5, 77),
     "FRAGMENT": (b"zmqraft.fragment", b"secret", "01", 5, b"id", 0, 10, b"01234"),
     "BOOTSTRAP": (b"zmqraft.bootstrap", b"secret"),
@@ -134,7 +134,7 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
     required = {
         "APPEND_ENTRIES": 7,
         "CAPABILITIES": 2,
-        "OWN_INSTALL_SNAPSHOT": 10,
+        "EXTENDED_INSTALL_SNAPSHOT": 10,
         "POLL": 2,
         "PRE_VOTE": 6,
         "REQUEST_CONFIGURATION": 2,
@@ -153,7 +153,8 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in REQUESTS if name not in ("APPEND_ENTRIES", "OWN_INSTALL_SNAPSHOT", "STATE_BROADCAST")]
+    "name",
+    [name for name in REQUESTS if name not in ("APPEND_ENTRIES", "EXTENDED_INSTALL_SNAPSHOT", "STATE_BROADCAST")],
 )
 def test_frames_beyond_the_schema_are_ignored(schema: ModuleType, name: str) -> None:
     protocol = getattr(schema.Protocols, name)

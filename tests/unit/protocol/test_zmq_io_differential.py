@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import zmq
 
-from support.builds import COMPILED, PURE, twin
+from support.builds import COMPILED, PURE, build_module
 from support.outcomes import typed
 from zmqraft.protocol.frames import encode_entry
 
@@ -29,8 +29,8 @@ class Pair:
     """The functions of a build, with a DEALER that sends to a ROUTER."""
 
     def __init__(self, build: str, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-        self.zmq_io: ModuleType = twin("zmq_io", build)
-        self.entry_batch = twin("log_index", build).EntryBatch
+        self.zmq_io: ModuleType = build_module("zmq_io", build)
+        self.entry_batch = build_module("log_index", build).EntryBatch
         #: How many messages came with a batch of entries.
         self.batches = 0
         self.router = context.socket(zmq.ROUTER)

@@ -77,7 +77,7 @@ def test_a_lease_is_lost_if_the_cluster_refuses_to_renew_it(tmp_path: Path, monk
         time.sleep(seconds)
 
     monkeypatch.setattr(Peer, "_apply", refuse)
-    peer = Peer("a", {"a": "127.0.0.1:1"}, [], data=tmp_path, secret="secret")
+    peer = Peer("a", {"a": "127.0.0.1:1"}, [], data_dir=tmp_path, secret="secret")
     lease = Lease("lock", 1, time.monotonic() + 0.05)
     run(peer._renew(lease, 0.05, pause))
     assert not lease.is_held

@@ -35,7 +35,7 @@ def test_good_objects(replicas: Replicas) -> None:
 def test_time_passes_when_the_test_says_so(replicas: Replicas) -> None:
     store = KeyValue()
     peer = replicas(store)
-    peer.apply(store.put, "a", 1, ttl_s=5)
+    peer.apply(store.put, "a", 1, ttl=5)
     peer.pass_time(4)
     assert "a" in store
     peer.pass_time(2)

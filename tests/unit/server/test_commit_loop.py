@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import zmq
 
-from support.builds import COMPILED, PURE, twin
+from support.builds import COMPILED, PURE, build_module
 from support.hostile import hostile_messages
 from support.outcomes import outcome
 from support.virtual_cluster import SECRET as VIRTUAL_SECRET
@@ -31,12 +31,12 @@ SIZE_MAX = 64 * 1024 * 1024
 
 @pytest.fixture(scope="session")
 def loop(build: str) -> ModuleType:
-    return twin("commit_loop", build)
+    return build_module("commit_loop", build)
 
 
 @pytest.fixture(scope="session")
 def zmq_io(build: str) -> ModuleType:
-    return twin("zmq_io", build)
+    return build_module("zmq_io", build)
 
 
 class Sockets:
@@ -202,7 +202,7 @@ def test_everything_comes_out_of_the_sockets(loop: ModuleType, sockets: Sockets)
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_the_compiled_intake_takes_new_updates_out_of_the_socket(build: str, sockets: Sockets) -> None:
-    leader = Leader(twin("commit_loop", build))
+    leader = Leader(build_module("commit_loop", build))
     leader.open()
     new, known, longer = update(), update(), [*update(), b"", b"surplus", b"", b"", b"", b""]
     leader.known[known[1]] = 5
@@ -232,7 +232,7 @@ def test_a_turn_takes_a_limited_number_of_updates_however_they_come(loop: Module
 @pytest.mark.parametrize("build", [COMPILED])
 def test_updates_stay_in_order_if_some_of_them_are_known(build: str, sockets: Sockets) -> None:
     """After an election, a client repeats all its messages, and the new leader may have the beginning of one."""
-    leader = Leader(twin("commit_loop", build))
+    leader = Leader(build_module("commit_loop", build))
     leader.open()
     ids = [new_request_id(NOW) for _ in range(6)]
     leader.known[ids[0]] = 5
@@ -462,7 +462,7 @@ def test_a_closed_socket_is_an_error(zmq_io: ModuleType, loop: ModuleType) -> No
 def test_both_twins_do_the_same(build: str, seed: int) -> None:
     """After each random operation, both twins are in the same state."""
     random = Random(seed)
-    leaders = [Leader(twin("commit_loop", PURE)), Leader(twin("commit_loop", build))]
+    leaders = [Leader(build_module("commit_loop", PURE)), Leader(build_module("commit_loop", build))]
     term, last_index, applied = 1, 0, 0
     for number in range(OPERATIONS):
         action = random.choices(
@@ -507,7 +507,7 @@ def test_an_update_is_admitted_alike_whether_it_is_offered_to_the_intake_or_not(
     random = Random(seed)
     clusters = [VirtualCluster(1, seed, max_log_entry_data_size=1000) for _ in range(2)]
     for cluster in clusters:
-        cluster.limits.uncommitted_count_max, cluster.limits.crowded_count_min = 20, 10
+        cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = 20, 10
         cluster.start()
         cluster.leader()
     hostile = hostile_messages(seed, 3000, VIRTUAL_SECRET)

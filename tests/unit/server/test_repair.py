@@ -10,7 +10,7 @@ from support.virtual_cluster import settings_of
 from zmqraft.api import LogBase
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.repair import open_mended
+from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.storage import MemoryPersistence
 from zmqraft.storage.recovery.repair import DamagedEntries
 
@@ -29,11 +29,11 @@ def test_damage_that_others_cannot_help_with_is_the_end(monkeypatch: pytest.Monk
     """Other peers can help only with entries, and only if there are other peers."""
     for error in (CorruptionError("damaged", path="/snap"), ConfigurationError("something else")):
         with pytest.raises(type(error)) as caught:
-            open_mended(settings_of("1", "123"), refuse(error), MemoryPersistence(), lambda: False)
+            open_repaired(settings_of("1", "123"), refuse(error), MemoryPersistence(), lambda: False)
         assert caught.value is error
     monkeypatch.setattr("zmqraft.server.runtime.repair.find_damage", lambda _: DamagedEntries("/log/0.rlog", 7, 8))
     with pytest.raises(CorruptionError) as alone:
-        open_mended(settings_of("1", "1"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
+        open_repaired(settings_of("1", "1"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
     assert alone.value is DAMAGE
 
 
@@ -42,7 +42,7 @@ def test_the_members_are_those_of_the_state_file(monkeypatch: pytest.MonkeyPatch
     state = MemoryPersistence()
     state.update_peers([("1", "tcp://127.0.0.1:8000")], None, None)
     with pytest.raises(CorruptionError) as caught:
-        open_mended(settings_of("1", "123"), refuse(DAMAGE), state, lambda: False)
+        open_repaired(settings_of("1", "123"), refuse(DAMAGE), state, lambda: False)
     assert caught.value is DAMAGE
 
 
@@ -52,11 +52,11 @@ def test_a_disk_that_fails_is_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("zmqraft.server.runtime.repair.find_damage", fail)
     with pytest.raises(StorageError, match=r"cannot repair /log/0\.rlog: Input/output error"):
-        open_mended(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
+        open_repaired(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
 
 
 def test_it_can_be_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.server.runtime.repair.find_damage", lambda _: DamagedEntries("/log/0.rlog", 7, 8))
     asked = iter([False, False, True])
     with pytest.raises(ClosedError, match="was stopped before its log was repaired"):
-        open_mended(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: next(asked))
+        open_repaired(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: next(asked))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import COMPILED, PURE, twin
+from support.builds import COMPILED, PURE, build_module
 from support.logs import make_entry, random_entry
 from support.outcomes import outcome
 
@@ -19,7 +19,7 @@ from support.outcomes import outcome
 @pytest.fixture(params=[True, False], ids=["hardware", "tables"])
 def calculated(request: pytest.FixtureRequest, build: str) -> Iterator[ModuleType]:
     """A twin of the checksums. The compiled one is tested with the processor's instructions and with tables."""
-    module = twin("checksums", build)
+    module = build_module("checksums", build)
     if build == COMPILED:
         module._choose(request.param)
     yield module
@@ -47,7 +47,7 @@ def test_known_values(calculated: ModuleType, data: bytes, value: int) -> None:
 
 def test_an_entry_matches_in_its_place_only(calculated: ModuleType, build: str) -> None:
     entries = [make_entry(index, 3, b"x" * (index % 40 + 1)) for index in range(11, 31)]
-    batch = twin("log_index", build).EntryBatch.from_entries(entries)
+    batch = build_module("log_index", build).EntryBatch.from_entries(entries)
     slots = array("I", calculated.checksum_bytes(batch, 100, 2))
     ends = array("I", [50, 100, *[100 + end for end in batch.ends]])
     data = bytes(batch.data)
@@ -79,7 +79,9 @@ def test_an_entry_matches_in_its_place_only(calculated: ModuleType, build: str) 
 
 
 def test_the_end_of_an_entry_is_found_by_its_checksum(calculated: ModuleType, build: str) -> None:
-    batch = twin("log_index", build).EntryBatch.from_entries([make_entry(7, 1, b"d" * 700), make_entry(8, 1, b"more")])
+    batch = build_module("log_index", build).EntryBatch.from_entries(
+        [make_entry(7, 1, b"d" * 700), make_entry(8, 1, b"more")]
+    )
     slot = array("I", calculated.checksum_bytes(batch, 5000, 1))[0]
     end = 5000 + batch.end(0)
     data = bytes(batch.data)
@@ -122,8 +124,8 @@ HOSTILE: list[Any] = [
 @pytest.mark.parametrize("seed", range(4))
 def test_both_twins_alike(build: str, seed: int) -> None:
     random = Random(seed)
-    modules = [twin("checksums", which) for which in (PURE, build)]
-    batches = [twin("log_index", which).EntryBatch for which in (PURE, build)]
+    modules = [build_module("checksums", which) for which in (PURE, build)]
+    batches = [build_module("log_index", which).EntryBatch for which in (PURE, build)]
 
     def or_hostile(value: Any, chance: float = 0.04) -> Any:
         return random.choice(HOSTILE) if random.random() < chance else value

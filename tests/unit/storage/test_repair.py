@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from support.crash_scenarios import open_log, open_mended
+from support.crash_scenarios import open_log, open_repaired
 from support.logs import make_entry, random_entry, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import ENTRY_HEADER_SIZE
@@ -45,7 +45,7 @@ def test_a_damaged_block_and_other_places() -> None:
         disk.put(PATHS[0], start + 1000, b"\xff\xff\xff")
         disk.put(PATHS[1], start + 100, b"\xff\xff\xff")
         runs: list[tuple[int, int]] = []
-        log = open_mended(disk, entries, 32, runs)
+        log = open_repaired(disk, entries, 32, runs)
         assert read_all(log) == entries
         log.close()
         assert len(runs) == 3
@@ -207,6 +207,6 @@ def test_a_flipped_bit_is_never_taken_for_a_torn_write(kind: EntryType) -> None:
         for bit in range(8):
             disk = whole.crash()
             disk.put(PATHS[0], offset, bytes([content[offset] ^ 1 << bit]))
-            log = open_mended(disk, entries, 32)
+            log = open_repaired(disk, entries, 32)
             assert read_all(log) == entries, (offset, bit)
             log.close()

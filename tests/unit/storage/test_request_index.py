@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from support.builds import COMPILED, PURE, twin
+from support.builds import COMPILED, PURE, build_module
 from support.logs import request_id_at
 from support.outcomes import outcome
 from zmqraft.protocol import EntryType, LogEntry
@@ -17,8 +17,8 @@ class Twins:
     """The request index of a build, and the entry batches that it accepts."""
 
     def __init__(self, build: str) -> None:
-        self.RequestIndex = twin("request_index", build).RequestIndex
-        self.EntryBatch = twin("log_index", build).EntryBatch
+        self.RequestIndex = build_module("request_index", build).RequestIndex
+        self.EntryBatch = build_module("log_index", build).EntryBatch
 
     def batch_of(self, *entries: LogEntry) -> Any:
         return self.EntryBatch.from_entries(entries)

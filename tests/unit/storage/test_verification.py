@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from support.crash_scenarios import open_mended
+from support.crash_scenarios import open_repaired
 from support.foreign_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
 from support.logs import batch_of, make_entry, random_entry, read_all
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
@@ -121,7 +121,7 @@ def test_each_byte_of_a_log_flipped(path: str, closed: bool, caplog: pytest.LogC
         assert all(place[1:] != (None, None) for place in bad), (offset, bad)
         runs: list[tuple[int, int]] = []
         try:
-            log = open_mended(disk, expected, 8, runs)
+            log = open_repaired(disk, expected, 8, runs)
         except CorruptionError as error:
             assert offset not in mendable
             refused.append(str(error))

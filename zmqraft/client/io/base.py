@@ -136,7 +136,7 @@ class ClientBase:
         self._session = ClientSession(
             parse_urls(urls, options),
             secret=self._secret,
-            timeout_s=options.timeout_ms / 1000,
+            timeout=options.timeout_ms / 1000,
             grace_delay_s=options.server_election_grace_delay_ms / 1000,
             heartbeat_s=options.heartbeat_ms / 1000,
             members_interval_s=_MEMBERS_INTERVAL_S if self._follows_leader else math.inf,
@@ -172,15 +172,15 @@ class ClientBase:
         self._limit.close()
         self._driver.close()
 
-    def _deadline(self, deadline_s: float | None) -> float:
-        if deadline_s is not None:
-            return deadline_after(deadline_s, self._driver.now())
-        default_s = self._options.deadline_s
+    def _deadline(self, timeout: float | None) -> float:
+        if timeout is not None:
+            return deadline_after(timeout, self._driver.now())
+        default_s = self._options.timeout
         return math.inf if default_s is None else deadline_after(default_s, self._driver.now())
 
-    def _ask(self, request: Request, deadline_s: float | None) -> Any:
+    def _ask(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""
-        request.deadline = self._deadline(deadline_s)
+        request.deadline = self._deadline(timeout)
         return self._start(request)
 
     def _start(self, request: Request) -> Any:
@@ -193,7 +193,7 @@ class ClientBase:
             raise
         return future
 
-    def _new_update(self, request_id: bytes | None, data: object, deadline_s: float | None) -> Update:
+    def _new_update(self, request_id: bytes | None, data: object, timeout: float | None) -> Update:
         """Raises LocalProtocolError if the data is not bytes, empty or too large, or the id does not have 12 bytes."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise LocalProtocolError(f"the data of an update must be bytes, not {type(data).__name__}")
@@ -204,11 +204,11 @@ class ClientBase:
             raise LocalProtocolError(
                 f"the update has {len(content)} bytes, but this client sends at most {self._options.data_size_max}"
             )
-        return encode_request_id(request_id) if request_id else None, content, self._deadline(deadline_s), None
+        return encode_request_id(request_id) if request_id else None, content, self._deadline(timeout), None
 
-    async def _submit(self, request_id: bytes | None, data: Bytes, deadline_s: float | None) -> Any:
+    async def _submit(self, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
         """Wait until there is room for an update, send it, and return a future of its index."""
-        request_id, content, deadline, _ = self._new_update(request_id, data, deadline_s)
+        request_id, content, deadline, _ = self._new_update(request_id, data, timeout)
         size = len(content)
         if not self._limit.take(size):
             await self._limit.acquire(size, deadline)
@@ -217,15 +217,15 @@ class ClientBase:
         self._updates.put((request_id, content, deadline, future))
         return future
 
-    def _stream_updates(self, source: Source, in_flight: int, deadline_s: float | None) -> UpdatesStream:
+    def _stream_updates(self, source: Source, in_flight: int, timeout: float | None) -> UpdatesStream:
         check_count("in_flight", in_flight)
-        self._deadline(deadline_s)
+        self._deadline(timeout)
         if self._closed:
             raise ClosedError("the client is closed")
 
         def make(item: object) -> Update:
             request_id, data = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
-            return self._new_update(request_id, data, deadline_s)
+            return self._new_update(request_id, data, timeout)
 
         return UpdatesStream(self._driver, self._session, self._limit, source, make, in_flight)
 
@@ -235,7 +235,7 @@ class ClientBase:
         count: int | None,
         snapshot_offset: int | None,
         linearizable: bool,
-        deadline_s: float | None,
+        timeout: float | None,
     ) -> EntriesStream:
         check_integer("previous_index", previous_index, 0)
         if count is not None:
@@ -244,7 +244,7 @@ class ClientBase:
             check_integer("snapshot_offset", snapshot_offset, 0)
         kind = LinearizableEntriesRequest if linearizable else EntriesRequest
         request = kind(self._secret, EntriesFlow(previous_index, count, snapshot_offset))
-        request.deadline = self._deadline(deadline_s)
+        request.deadline = self._deadline(timeout)
         return EntriesStream(self._driver, self._session, request)
 
     def __del__(self) -> None:
@@ -261,7 +261,7 @@ class ClientBase:
         return f"<{type(self).__name__} {state}>"
 
 
-class LeaderFollower(ClientBase):
+class ClusterClientBase(ClientBase):
     """What both `ZmqRaftClient` have in common."""
 
     _follows_leader = True
@@ -308,7 +308,7 @@ class _Subscriber(ClientBase):
             raise StopAsyncIteration from None
 
 
-class LogFollower(_Subscriber):
+class SubscriberBase(_Subscriber):
     """What both `ZmqRaftSubscriber` have in common."""
 
     _feed: Subscription
@@ -376,7 +376,7 @@ class LogFollower(_Subscriber):
         return self._feed.is_fresh and self.last_index >= self._feed.position
 
 
-class PeerFollower(_Subscriber):
+class PeerSubBase(_Subscriber):
     """What both `ZmqRaftPeerSub` have in common."""
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:

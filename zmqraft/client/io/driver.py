@@ -27,7 +27,7 @@ from zmqraft.protocol.outgoing import Failure, set_options
 _log = logging.getLogger("zmqraft.client")
 
 #: How many messages are taken from a socket before the others get their turn.
-_TURN_MESSAGES_MAX = 500
+_ITERATION_MESSAGES_MAX = 500
 #: How many published messages can wait in the socket for a slow consumer. Further ones are lost.
 _PUBLISHED_MAX = 1000
 #: The kernel is asked at most this often whether bytes are moving, in seconds.
@@ -179,7 +179,7 @@ class Driver(ABC):
         session = self._session
         if self.dealer is None:
             return 0
-        messages = self.dealer.receive_many(_TURN_MESSAGES_MAX)
+        messages = self.dealer.receive_many(_ITERATION_MESSAGES_MAX)
         if messages:
             self._replied_at = now
         for frames in messages:
@@ -193,7 +193,7 @@ class Driver(ABC):
         session = self._session
         if not self.others:
             return 0
-        messages = [frames for other in self.others for frames in other.receive_many(_TURN_MESSAGES_MAX)]
+        messages = [frames for other in self.others for frames in other.receive_many(_ITERATION_MESSAGES_MAX)]
         for frames in messages:
             if self._other_urls != session.others:
                 break  # the session has found the leader, and later answers may be outdated
@@ -205,7 +205,7 @@ class Driver(ABC):
         feed, count = self._feed, 0
         if feed is None or self.subscriber is None:
             return 0
-        while count < _TURN_MESSAGES_MAX and not feed.paused:
+        while count < _ITERATION_MESSAGES_MAX and not feed.paused:
             if (message := self.subscriber.receive_with_entries(BROADCAST_HEAD_FRAMES)) is None:
                 break
             frames, entries = message

@@ -82,26 +82,26 @@ class EntryReader:
         self.last_index = entry.index
         return entry
 
-    async def entry(self, timeout_s: float | None = None) -> LogEntry | SnapshotChunk:
+    async def entry(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
         """Return the next entry or chunk. For the errors, see `ItemQueue.get`."""
         while (entry := self.next_entry()) is None:
-            if (chunk := await self._next_item(timeout_s)) is not None:
+            if (chunk := await self._next_item(timeout)) is not None:
                 return chunk
         return entry
 
-    async def batch(self, timeout_s: float | None = None) -> EntryBatch | SnapshotChunk:
+    async def batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
         """Return the rest of the current batch, or the next batch or chunk."""
         while self._position == len(self._batch):
-            if (chunk := await self._next_item(timeout_s)) is not None:
+            if (chunk := await self._next_item(timeout)) is not None:
                 return chunk
         rest = self._batch.slice(self._batch.first_index + self._position, self._batch.last_index)
         self._position = len(self._batch)
         self.last_index = rest.last_index
         return rest
 
-    async def _next_item(self, timeout_s: float | None) -> SnapshotChunk | None:
+    async def _next_item(self, timeout: float | None) -> SnapshotChunk | None:
         """Continue with the next batch. If a chunk comes instead, return it."""
-        item = await self._queue.get(timeout_s)
+        item = await self._queue.get(timeout)
         if isinstance(item, SnapshotChunk):
             if item.is_last:
                 self.last_index = item.index

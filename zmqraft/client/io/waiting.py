@@ -79,7 +79,7 @@ class InFlightLimit:
         """Count an update of ``size`` bytes if there is room for it. Return False if not. Raises ClosedError."""
         with self._lock:
             self._check_open()
-            if (self._waiting or not self._has_room(size)) and self._driver.can_wait():
+            if (self._waiting or not self._has_capacity(size)) and self._driver.can_wait():
                 return False
             self.count += 1
             self.size += size
@@ -126,7 +126,7 @@ class InFlightLimit:
         if self._closed:
             raise ClosedError("the client is closed")
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         return self.count == 0 or (self.count < self._count_max and self.size + size <= self._size_max)
 
     def _add(self, size: int) -> None:
@@ -134,7 +134,7 @@ class InFlightLimit:
         self.size += size
 
     def _admit(self) -> None:
-        while self._waiting and self._has_room(self._waiting[0].size):
+        while self._waiting and self._has_capacity(self._waiting[0].size):
             place = self._waiting.popleft()
             self._add(place.size)
             place.is_admitted = True
@@ -186,12 +186,12 @@ class ItemQueue(Generic[_T]):
         self.set_result(None)
         self._items.clear()
 
-    async def get(self, timeout_s: float | None = None) -> _T:
+    async def get(self, timeout: float | None = None) -> _T:
         """Return the next item. Raises StopAsyncIteration at the end, or the error that ended the queue.
 
-        Raises RequestTimeoutError after ``timeout_s``.
+        Raises RequestTimeoutError after ``timeout``.
         """
-        deadline = math.inf if timeout_s is None else self._driver.now() + timeout_s
+        deadline = math.inf if timeout is None else self._driver.now() + timeout
         while True:
             ended = self.ended  # before looking for items, since the last one may arrive in between
             if self._items:
@@ -201,7 +201,7 @@ class ItemQueue(Generic[_T]):
             if ended:
                 raise self._error or StopAsyncIteration
             if not await self._signal.wait(deadline) and not self._items:
-                raise RequestTimeoutError(f"nothing arrived within {timeout_s} s")
+                raise RequestTimeoutError(f"nothing arrived within {timeout} s")
 
     def _taken(self, item: _T) -> None:
         """Called when the consumer gets an item."""

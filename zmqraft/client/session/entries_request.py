@@ -169,7 +169,7 @@ class EntriesRequest(Request):
             session.send([self.id, *self._encode((self._flow.previous_index, 0, None), session)])
 
     def _encode(self, position: Position, session: ClientSession) -> list[bytes]:
-        return encode_position(self._secret, position, is_ours=session.is_ours)
+        return encode_position(self._secret, position, is_zmqraft=session.is_zmqraft)
 
 
 def item_size(item: EntriesItem) -> int:

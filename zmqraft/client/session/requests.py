@@ -135,7 +135,7 @@ NO_SINK: Final[ResultSink] = _NoSink()
 
 
 class IdleTimeout(float):
-    """A ``deadline_s`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
+    """A ``timeout`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
 
     The time for the first handshake and for transferring large messages does not count, up to ``limit_s`` in total.
     """
@@ -285,7 +285,7 @@ class ManyUpdatesRequest(UpdateRequest):
         self._abandoned_count = 0
 
     def prepare(self, session: ClientSession, now: float) -> bool:
-        if session.is_ours and not self._abandoned_count:
+        if session.is_zmqraft and not self._abandoned_count:
             return True
         session.replace(self, self.singles(), now)
         return False

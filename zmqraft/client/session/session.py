@@ -137,7 +137,7 @@ class ClientSession:
         peers: Sequence[tuple[str | None, str]],
         *,
         secret: bytes,
-        timeout_s: float,
+        timeout: float,
         grace_delay_s: float,
         heartbeat_s: float = 0.0,
         members_interval_s: float = math.inf,
@@ -145,7 +145,7 @@ class ClientSession:
     ) -> None:
         """``peers`` are pairs of id (or None) and canonical url: some peers of the cluster, or the one to talk to.
 
-        A reply is overdue after ``timeout_s``. If no peer leads, the session waits ``grace_delay_s`` before it asks all
+        A reply is overdue after ``timeout``. If no peer leads, the session waits ``grace_delay_s`` before it asks all
         of them again. Every ``heartbeat_s``, it asks the leader for the configuration; 0 turns this off. Then it still
         asks for it every ``members_interval_s`` as long as it is connected to a leader.
         """
@@ -158,7 +158,7 @@ class ClientSession:
         #: The value of ``link`` for which the peer is known to answer READ_INDEX.
         self.reads_link = 0
         #: Whether the leader is known to understand our own messages.
-        self.is_ours = False
+        self.is_zmqraft = False
         #: The peers to ask who leads, while the leader is silent.
         self.others: tuple[str, ...] = ()
         self.counters = SessionCounters()
@@ -176,7 +176,7 @@ class ClientSession:
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Whether the peer has responded on the current connection.
         self.has_heard = False
-        self._base_timeout_s = self._timeout_s = timeout_s
+        self._base_timeout_s = self._timeout_s = timeout
         self._backoff = self._probe_backoff = 1
         self._has_probe_timed_out = False
         #: The peer that ``_backoff`` applies to.
@@ -211,7 +211,7 @@ class ClientSession:
         self._unanswered = False
         self._committed_at = -math.inf
         self._heartbeat_at = math.inf
-        self._question_interval_s = timeout_s * _QUESTION_INTERVAL if follows_leader else math.inf
+        self._question_interval_s = timeout * _QUESTION_INTERVAL if follows_leader else math.inf
         #: How long the leader may be silent before the session asks whether it still leads.
         self._patience_s = self._question_interval_s
         #: When to ask the next question, if the leader still owes a reply and stays silent until then.
@@ -619,7 +619,7 @@ class ClientSession:
         """Ask for a new connection, and forget everything about the old one."""
         self.link += 1
         self.url = url
-        self.is_ours = self.has_heard = False
+        self.is_zmqraft = self.has_heard = False
         self._timeout_s = self._base_timeout_s
         self._progress_at = self._extended_until = -math.inf
         self._connected_at = math.inf
@@ -694,7 +694,7 @@ class ClientSession:
             return
         self.learn(info.peers)
         # Only our own peers have a frame for their cluster id. It is empty until the first commit.
-        self.is_ours = Protocols.REQUEST_CONFIGURATION.decode_response(frames)[3] is not None
+        self.is_zmqraft = Protocols.REQUEST_CONFIGURATION.decode_response(frames)[3] is not None
         if info.is_leader:
             self.cluster_id = self.cluster_id or info.cluster_id
         if self._phase is _Phase.PROBING:

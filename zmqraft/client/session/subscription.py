@@ -118,7 +118,7 @@ class Feed(Emitter, ABC):
         """Handle a valid message."""
 
     @property
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return self._unconsumed_size < self._buffer_size_max
 
     def _give_out(self, item: EntriesItem | Broadcast, size: int) -> None:
@@ -144,7 +144,7 @@ class PeerBroadcast(Feed):
 
     @property
     def paused(self) -> bool:
-        return not self._has_room
+        return not self._has_capacity
 
     def _received(self, message: Broadcast) -> None:
         if not self._emit_pulse(message):
@@ -243,7 +243,7 @@ class Subscription(Feed):
         if self._consumer is not None:
             self._tick_consumer(self._consumer, now)
         self._tick_fetch(now)
-        while self._has_room and (batch := self._splicer.take()) is not None:
+        while self._has_capacity and (batch := self._splicer.take()) is not None:
             self._give_out(batch, item_size(batch))
         self._tick_publisher(now)
         self._maybe_fetch(now)
@@ -345,7 +345,7 @@ class Subscription(Feed):
 
     @property
     def _fetch_needed(self) -> bool:
-        return self._has_room and (self._fetch_wanted or self._splicer.gap)
+        return self._has_capacity and (self._fetch_wanted or self._splicer.gap)
 
     def _maybe_fetch(self, now: float) -> None:
         if self._fetch is not None or not self._fetch_needed or (self._fetch_at is not None and now < self._fetch_at):
@@ -359,7 +359,7 @@ class Subscription(Feed):
         fetch = self._fetch
         if fetch is None:
             return
-        while fetch.items and self._has_room:
+        while fetch.items and self._has_capacity:
             chunk = fetch.items[0]
             if self._consumer is not None and isinstance(chunk, SnapshotChunk) and chunk.index > self.position:
                 self._end(self._missed(chunk))

@@ -254,16 +254,16 @@ class Limits:
     #: At most this many updates may be uncommitted. Further ones are dropped, and their clients repeat them.
     uncommitted_count_max: int = 262_144
     #: From this many on, or half of the bytes, each client can add only its share.
-    crowded_count_min: int = 131_072
+    overload_count_min: int = 131_072
     #: The peer tells our other peers that it takes this many bytes of entries, or of a snapshot, in one message.
-    append_size_max: int = constants.OWN_APPEND_SIZE_MAX
+    append_size_max: int = constants.PACKED_APPEND_SIZE_MAX
     #: Until a link has proved to be faster, requests with more bytes than this are sent in fragments.
     fragment_size_min: int = 8 * 1024
     #: While a snapshot is written, each pause in which others can use the disk takes at most this many seconds.
     snapshot_pause_max: float = 0.1
     #: After a new update, the next turn that checks everything comes within this many seconds. It tells clients that
     #: slow updates were accepted, so this must not be more than `client_requests.ACCEPT_AFTER`.
-    short_turns_s: float = 0.2
+    fast_path_s: float = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -430,7 +430,7 @@ class Settings(Section):
         # Packed entries also have a table of 4 bytes for each, and the smallest entry has 21.
         return _MESSAGE_HEAD_SIZE_MAX + max(
             self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE,
-            5 * max(self.peer_msg_data_size, constants.OWN_APPEND_SIZE_MAX) // 4,
+            5 * max(self.peer_msg_data_size, constants.PACKED_APPEND_SIZE_MAX) // 4,
         )
 
     @property

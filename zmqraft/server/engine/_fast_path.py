@@ -14,16 +14,16 @@ from zmqraft.protocol.log_index import EntryBatch
 
 if TYPE_CHECKING:
     from zmqraft.core.raft import Raft
-    from zmqraft.server.engine.peers.inbound import PeerRequests
+    from zmqraft.server.engine.peers.inbound import InboundRpcs
     from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 
 def take_append(
-    raft: Raft, requests: PeerRequests, frames: Sequence[bytes], entries: EntryBatch | None, now: float
+    raft: Raft, requests: InboundRpcs, frames: Sequence[bytes], entries: EntryBatch | None, now: float
 ) -> list[bytes] | None:
     """Handle the next entries, or a heartbeat, of the leader that a follower already follows.
 
-    Return the reply, or None if the message is anything else; then nothing has changed. ``requests`` is a PeerRequests.
+    Return the reply, or None if the message is anything else; then nothing has changed. ``requests`` is a InboundRpcs.
     Only the compiled twin takes any.
     """
     return None

@@ -28,7 +28,7 @@ _NOTICE_LIFETIME = 1.5
 _SILENCE_MAX = 3.0
 
 
-class DiskRoom:
+class DiskMonitor:
     """What one peer knows about the disks of the cluster. Times are in seconds."""
 
     def __init__(self, raft: Raft, log: LogBase, settings: Settings) -> None:
@@ -66,7 +66,7 @@ class DiskRoom:
         self.shortage = shortage
 
     @property
-    def is_scarce(self) -> bool:
+    def is_low(self) -> bool:
         """Whether this peer or another one is short of room, or was until just now."""
         return self.shortage is not None or bool(self._short_until)
 

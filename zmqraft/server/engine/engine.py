@@ -2,12 +2,12 @@
 
 Frames and the time come in, and frames go out. The same inputs, times and seed give the same outputs, so the simulator
 can run the same code as a real peer. `HostLoop` runs the engine in turns: it passes in the messages that have arrived,
-calls `begin_turn` and `finish_turn`, and gets the results from the `take_*` methods. If any of these calls raises an
-exception, the peer has failed, and must not send anything more.
+calls `begin_iteration` and `finish_iteration`, and gets the results from the `take_*` methods. If any of these calls
+raises an exception, the peer has failed, and must not send anything more.
 
-A message that states a term, a vote or a match index leaves the engine only after the sync in `finish_turn`. Entries
-that are still being synced in the background do not count for the leader's own match index, and are neither applied nor
-acknowledged.
+A message that states a term, a vote or a match index leaves the engine only after the sync in `finish_iteration`.
+Entries that are still being synced in the background do not count for the leader's own match index, and are neither
+applied nor acknowledged.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue
 from zmqraft.server.engine.clients.config_updates import ConfigChange
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.clients.wall_clock import WallClock
-from zmqraft.server.engine.disk_space import DiskRoom
+from zmqraft.server.engine.disk_space import DiskMonitor
 from zmqraft.server.engine.fast_path import deadline_of, has_to_send, take_append, take_reply
 from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.server.engine.peers.admission import Admission, load_record
-from zmqraft.server.engine.peers.catch_up import CatchingUp, CatchUpProgress
+from zmqraft.server.engine.peers.catch_up import CatchUp, CatchUpProgress
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, Rejection, is_peer_connection, routing_id
-from zmqraft.server.engine.peers.inbound import MESSAGE_ID_SIZE_MAX, PeerRequests
-from zmqraft.server.engine.peers.outbound import LinkAction, PeerCalls
-from zmqraft.server.engine.peers.polling import AdmissionRecord, Survey
+from zmqraft.server.engine.peers.inbound import MESSAGE_ID_SIZE_MAX, InboundRpcs
+from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
+from zmqraft.server.engine.peers.polling import AdmissionRecord, Poller
 from zmqraft.server.engine.peers.snapshot_transfer import IncomingSnapshot
 from zmqraft.server.engine.promotion import Promotion
 from zmqraft.server.engine.startup import open_raft
@@ -61,7 +61,7 @@ _SOON = 0.0005
 _HAND_OVER_INTERVAL = 1.0
 #: While there is nothing but heartbeats, a peer takes a turn this often, in seconds.
 _IDLE_TURN_INTERVAL = 0.5
-#: Without new updates, turns may be short for this many times as long as `Limits.short_turns_s`.
+#: Without new updates, turns may be short for this many times as long as `Limits.fast_path_s`.
 _IDLE_FACTOR = 5
 #: Identity, message id, type and secret.
 _FRAMES_MIN = 4
@@ -108,7 +108,7 @@ class Changes(NamedTuple):
 
 
 def _known_members(context: SnapshotContext) -> Collection[str]:
-    if not context.is_ours or context.peers is None:
+    if not context.is_zmqraft or context.peers is None:
         return ()
     return ClusterConfiguration.from_value(context.peers).urls
 
@@ -157,8 +157,8 @@ class Engine:
         #: The index up to which `take_committed` has returned entries.
         self.submitted_index = last_applied
         self._identities = Identities(settings.id, persistence.cluster_id, run_id)
-        self._survey = Survey(settings.id, settings.secret)
-        self._promotion = Promotion(self.raft, settings, self._identities, self._survey)
+        self._poller = Poller(settings.id, settings.secret)
+        self._promotion = Promotion(self.raft, settings, self._identities, self._poller)
         self._clock = WallClock()
         self._clients = ClientRequests(
             self.raft,
@@ -169,17 +169,17 @@ class Engine:
             last_applied,
             self.dropped,
             self.limits,
-            self.foreign_members,
+            self.zmq_raft_members,
             self._report,
         )
         incoming = IncomingSnapshot(log)
-        self._peers = PeerRequests(
+        self._peers = InboundRpcs(
             self.raft, self._identities, incoming, self._install, self.limits, settings.message_size_max
         )
-        self._calls = PeerCalls(self.raft, log, settings, self._identities, self._drop, self.limits)
-        self._catching_up = CatchingUp(self.raft, incoming, settings, self._identities, self._install)
-        self.admission = Admission(self.raft, settings, self._identities, self._survey, self._catching_up, record, now)
-        self._room = DiskRoom(self.raft, log, settings)
+        self._calls = OutboundRpcs(self.raft, log, settings, self._identities, self._drop, self.limits)
+        self._catch_up = CatchUp(self.raft, incoming, settings, self._identities, self._install)
+        self.admission = Admission(self.raft, settings, self._identities, self._poller, self._catch_up, record, now)
+        self._room = DiskMonitor(self.raft, log, settings)
         # Members that ran zmqraft when the snapshot was taken. After a restart, they may be down.
         self._known = _known_members(log.snapshot.context)
         self._hand_over_at = now
@@ -221,7 +221,7 @@ class Engine:
         # Turns are short until this time, unless something unusual arrives before.
         self._steady_until = -math.inf
         # Whether the present turn is short.
-        self.is_short = False
+        self.on_fast_path = False
         # When the last turn began.
         self._turned_at = -math.inf
         # When `_tick` has something to do, even if turns are short.
@@ -256,7 +256,7 @@ class Engine:
         return routing_id(self._nonces.randbytes(NONCE_SIZE), peer_id, self._identities.cluster_id)
 
     def _report(self, now: float) -> tuple[str, int, bool]:
-        return self.admission.record.encode(), self._catching_up.copied_size, self._catching_up.is_caught_up(now)
+        return self.admission.record.encode(), self._catch_up.copied_size, self._catch_up.is_caught_up(now)
 
     def members(self, now: float) -> list[tuple[str, str]]:
         """Return the (id, url) of everybody who may be a member, and a member twice if its url changes."""
@@ -271,18 +271,22 @@ class Engine:
     @property
     def catch_up_progress(self) -> CatchUpProgress | None:
         """How much of the log a peer that is not a member has read; None for a member."""
-        return self._catching_up.progress if self.raft.role is Role.LEARNER else None
+        return self._catch_up.progress if self.raft.role is Role.LEARNER else None
 
-    def foreign_members(self) -> list[str]:
+    def zmq_raft_members(self) -> list[str]:
         """Return the members that may run zmq-raft. They are asked who they are until they answer.
 
         Those that ran zmqraft when the snapshot was taken count as ours until they say anything else.
         """
-        members = {id: self._identities.is_ours(id) for id in self.raft.configuration.urls if id != self.raft.id}
+        members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
         if self._calls.must_know_all == all(members.values()):
             self._calls.must_know_all = not self._calls.must_know_all
             self._steady_until = -math.inf
-        return [id for id, is_ours in members.items() if not is_ours and (is_ours is False or id not in self._known)]
+        return [
+            id
+            for id, is_zmqraft in members.items()
+            if not is_zmqraft and (is_zmqraft is False or id not in self._known)
+        ]
 
     def compaction_waits(self, reason: str | None) -> None:
         """Note why the log cannot be compacted yet, for clients to report. None if it can."""
@@ -299,14 +303,14 @@ class Engine:
         deadline = min(
             deadline_of(self.raft, self._calls.peers, now),
             self._clients.next_deadline(),
-            self._survey.deadline,
+            self._poller.deadline,
             self._sync_late_at if self._sync is not None and self._is_overtaken else math.inf,
         )
         if now < self._steady_until:
             return deadline
         return min(
             deadline,
-            self._catching_up.deadline if self._log_sources() else math.inf,
+            self._catch_up.deadline if self._log_sources() else math.inf,
             self._change_deadline(now),
         )
 
@@ -317,7 +321,7 @@ class Engine:
         leader_id = self.admission.leader_id
         return [peer_id for peer_id in self.link_urls if self.raft.is_admitted or peer_id == leader_id]
 
-    def rests_until(self, now: float) -> float:
+    def idle_until(self, now: float) -> float:
         """Return until when the host may leave the answers of other peers unread, or -inf if it must read them at once.
 
         An idle leader gets only answers to its heartbeats. It reads them when the next heartbeats are due, because each
@@ -355,11 +359,11 @@ class Engine:
         return self.open_intake(now, wall_seconds).offer(frames) or self.receive_other(*split_entries([*frames]), now)
 
     @property
-    def takes_own(self) -> bool:
-        """Whether `receive_own` reaches the leader. A peer of zmq-raft would ignore the updates."""
-        return self.raft.is_leader or bool(self._identities.is_ours(self.raft.leader_id or ""))
+    def accepts_local_updates(self) -> bool:
+        """Whether `receive_local_updates` reaches the leader. A peer of zmq-raft would ignore the updates."""
+        return self.raft.is_leader or bool(self._identities.is_zmqraft(self.raft.leader_id or ""))
 
-    def receive_own(self, updates: Iterable[tuple[bytes, bytes]], now: float, wall_seconds: float) -> None:
+    def receive_local_updates(self, updates: Iterable[tuple[bytes, bytes]], now: float, wall_seconds: float) -> None:
         """Take updates from the program of this peer, pairs of request id and data, or pass them on to the leader.
 
         Nobody gets a reply. All updates are dropped if the leader is not known, or not ours, and so are those without
@@ -373,7 +377,7 @@ class Engine:
                 message = [NOBODY, request_id, constants.REQUEST_UPDATE, self.settings.secret, data]
                 if not intake.offer(message):
                     self.receive_other(message, None, now)
-        elif self.takes_own:
+        elif self.accepts_local_updates:
             self._calls.forward(updates)
 
     def receive_other(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float) -> bool:
@@ -429,7 +433,7 @@ class Engine:
             self._clients.replies.append([identity, message_id, *response])
         elif message_type == constants.DISK_NOTICE:
             self._room.receive_notice(frames[2:], now)
-        elif PeerRequests.is_peer_type(message_type):
+        elif InboundRpcs.is_peer_type(message_type):
             reply = self._peers.handle(identity, message_id, frames[2:], entries, now, self._clock.latest)
             if reply is not None:
                 self._clients.replies.append([identity, *reply])
@@ -438,7 +442,7 @@ class Engine:
             if self._on_message is None:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             # The status is small, and operators need it most while something is wrong.
-            if message_type == constants.PEER_STATUS or self.unread.has_room(identity):
+            if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
                 try:
                     self._on_message((identity, message_id), message_type, frames[_FRAMES_MIN:])
                 except RemoteProtocolError as error:
@@ -452,7 +456,7 @@ class Engine:
         rejection = self._identities.check(identity)
         if rejection is not None or self.raft.is_admitted or message_type == constants.CAPABILITIES:
             return rejection
-        return Rejection.NOT_ADMITTED if PeerRequests.is_peer_type(message_type) else None
+        return Rejection.NOT_ADMITTED if InboundRpcs.is_peer_type(message_type) else None
 
     def deny(self, frames: Sequence[bytes], reason: str) -> None:
         """Refuse a message that the key of its sender does not allow. ``frames`` are its identity, its id and its type.
@@ -467,7 +471,7 @@ class Engine:
     def _report_stranger(self, frames: Sequence[bytes], now: float) -> None:
         """Log who sends a wrong secret: once an hour for each peer, and once an hour for all clients together."""
         # Where a peer states its id. One without data sends nothing but polls.
-        has_id = PeerRequests.is_peer_type(frames[2]) or frames[2] == constants.REQUEST_LOG_INFO
+        has_id = InboundRpcs.is_peer_type(frames[2]) or frames[2] == constants.REQUEST_LOG_INFO
         names = frames[_FRAMES_MIN:] if has_id else ()
         if not names and is_peer_connection(frames[0]):
             return
@@ -508,12 +512,12 @@ class Engine:
             if constants.REJECTED in frames[1:2]:
                 self._steady_until = -math.inf
                 self._calls.receive_rejection(peer_id, frames, now)
-            elif frames and self._survey.is_response(frames[0]):
-                self._survey.receive(peer_id, frames, now)
-                if (report := self._survey.reports.get(peer_id)) is not None:
+            elif frames and self._poller.is_response(frames[0]):
+                self._poller.receive(peer_id, frames, now)
+                if (report := self._poller.reports.get(peer_id)) is not None:
                     self.raft.removed.update(report.record.removed)
-            elif frames and self._catching_up.is_answer(frames):
-                self._catching_up.receive(peer_id, frames, now, self._clock.latest)
+            elif frames and self._catch_up.is_answer(frames):
+                self._catch_up.receive(peer_id, frames, now, self._clock.latest)
             else:
                 has_work = self._calls.receive_reply(peer_id, frames, now)
         except RemoteProtocolError as error:
@@ -531,11 +535,11 @@ class Engine:
         """Note that the connection to a peer has ended, and all that was queued for it is lost. A turn must follow."""
         self._steady_until = -math.inf
         self._calls.link_lost(peer_id, now)
-        self._catching_up.link_lost(peer_id, now)
+        self._catch_up.link_lost(peer_id, now)
 
-    def held_up(self, now: float) -> None:
+    def note_stall(self, now: float) -> None:
         """Note that this turn begins much later than `next_deadline` demanded. Its messages must have been received."""
-        self.raft.held_up(now)
+        self.raft.note_stall(now)
 
     def applied(self, index: int) -> None:
         """Note that the state machine has applied every entry up to ``index``."""
@@ -547,7 +551,7 @@ class Engine:
         return len(self._clients.replies) > 0
 
     @property
-    def has_answers(self) -> bool:
+    def has_client_work(self) -> bool:
         """Whether a turn has to answer clients after `applied`. Nobody waits for what the peers' programs submit."""
         return self.has_replies or self._clients.config_updates.deadline < math.inf
 
@@ -562,7 +566,7 @@ class Engine:
 
     # --- a turn -----------------------------------------------------------------------------------------------------
 
-    def begin_turn(self, now: float, wall_seconds: float) -> list[LinkAction]:
+    def begin_iteration(self, now: float, wall_seconds: float) -> list[LinkAction]:
         """Do what is due, and return what to send at once.
 
         That includes a leader's new entries, which may travel before they are written here.
@@ -571,14 +575,14 @@ class Engine:
         self._turned_at = now
         if now >= min(self._tick_at, self._steady_until):
             self._tick(now, wall_seconds)
-        self.is_short = now < self._steady_until and not self._calls.has_repeated
-        if not self.is_short:
-            return self._begin_full_turn(now)
+        self.on_fast_path = now < self._steady_until and not self._calls.has_retried
+        if not self.on_fast_path:
+            return self._begin_full_iteration(now)
         if not self.raft.is_leader:
             self._write_log()
-            return self._calls.begin_turn(now)
+            return self._calls.begin_iteration(now)
         self._propose(now)
-        actions = self._calls.begin_turn(now)
+        actions = self._calls.begin_iteration(now)
         new = self._unwritten
         if new is not None and self._calls.send_new(actions, new, now):
             return actions
@@ -595,18 +599,18 @@ class Engine:
         self._check_sync(now)
         self._after_step()
         self._room.tick(now)
-        if self._room.is_scarce:
+        if self._room.is_low:
             self._steady_until = -math.inf
         self._tick_at = min(self.raft.tick_at, self._room.look_at, self._sync_late_at)
 
-    def _begin_full_turn(self, now: float) -> list[LinkAction]:
-        if self.raft.is_leader and (self._room.is_scarce or self._clients.refusal is not None):
+    def _begin_full_iteration(self, now: float) -> list[LinkAction]:
+        if self.raft.is_leader and (self._room.is_low or self._clients.refusal is not None):
             self._refuse_without_room(now)
         self._store_vote()
         self._write_log()
         if self.raft.is_leader:
             self._propose(now)
-        actions = self._calls.begin_turn(now)
+        actions = self._calls.begin_iteration(now)
         if self._transfer is not None or self.raft.is_removed:
             self._make_way(actions, now)
         elif self.raft.is_leader:
@@ -619,7 +623,7 @@ class Engine:
         successors = [
             (self.raft.progress[peer_id].match, peer_id)
             for peer_id in self._room.successors(now)
-            if peer_id in members and self._calls.is_ours(peer_id)
+            if peer_id in members and self._calls.is_zmqraft(peer_id)
         ]
         if successors and now >= self._hand_over_at:
             self._hand_over_at = now + _HAND_OVER_INTERVAL
@@ -640,7 +644,7 @@ class Engine:
         if self.raft.is_leader and len(self.raft.configuration.peers) > 1:
             logger.warning("%s: transferring leadership, because the clock of this peer may be wrong", self.raft.id)
             self.begin_transfer(None, now, f"the clock of {self.raft.id} has jumped", must=False)
-        self._clock.believe()
+        self._clock.accept_jump()
 
     def _propose(self, now: float) -> None:
         """Append the updates of clients if they could be sent now.
@@ -648,14 +652,14 @@ class Engine:
         While every link is busy, it is better to collect more of them for one sync. Nothing else may be appended before
         the updates are taken, because their clients already wait for certain indexes.
         """
-        change = None if self.is_short else self._next_change(now)
-        self._is_collecting = change is None and self._transfer is None and not self._calls.has_way_out(now)
+        change = None if self.on_fast_path else self._next_change(now)
+        self._is_collecting = change is None and self._transfer is None and not self._calls.can_send(now)
         if self._is_collecting:
             return
         self._unwritten = self._clients.take_proposals(now)
         if self._unwritten is not None:
             # If the updates take long, a full turn has to tell their clients that they were accepted.
-            self._steady_until = min(self._steady_until, now + self.limits.short_turns_s)
+            self._steady_until = min(self._steady_until, now + self.limits.fast_path_s)
             self.counters.proposed(self._unwritten.last_index, len(self._unwritten), now)
             self.raft.propose(self._unwritten, (), now)
         if change is not None:
@@ -680,7 +684,7 @@ class Engine:
         return ConfigChange(configuration, request_id)
 
     def _append_change(self, change: ConfigChange, now: float) -> None:
-        """Append a configuration. It counts at once (section 6 of the paper); `finish_turn` syncs it."""
+        """Append a configuration. It counts at once (section 6 of the paper); `finish_iteration` syncs it."""
         self._write_unwritten()
         index = self.raft.log.last_index + 1
         entry = LogEntry(
@@ -701,7 +705,7 @@ class Engine:
             self._unsynced_size += self._unwritten.size
             self._unwritten = None
 
-    def finish_turn(self, now: float) -> list[LinkAction]:
+    def finish_iteration(self, now: float) -> list[LinkAction]:
         """Write and sync what is new in the log, and return what to send to other peers.
 
         If a leader has many new entries, the host has to sync them in the background: see `take_sync`. A new
@@ -710,18 +714,18 @@ class Engine:
         self._write_unwritten()
         if self.syncs_in_background:
             self._begin_sync(now)
-        elif not self.is_short or self.raft.synced_index < self.raft.log.last_index:
+        elif not self.on_fast_path or self.raft.synced_index < self.raft.log.last_index:
             self._sync_log()
         self._is_synced = True
         actions: list[LinkAction] = []
-        self.is_short = self.is_short and now < self._steady_until
-        if self.is_short:
-            self._clients.answer_reads()
+        self.on_fast_path = self.on_fast_path and now < self._steady_until
+        if self.on_fast_path:
+            self._clients.serve_reads()
             if self.raft.role is not Role.FOLLOWER and has_to_send(self.raft, self._calls.peers, now, False):
                 self._calls.send(actions, now, entries_only=False)
             # After a repeated request, there may be something to ask.
-            self.is_short = not self._calls.has_repeated
-            if self.is_short:
+            self.on_fast_path = not self._calls.has_retried
+            if self.on_fast_path:
                 return actions
         if not self.raft.is_admitted:
             self._maybe_admit(now)
@@ -735,41 +739,41 @@ class Engine:
         if self._transfer is None or not self._transfer.is_silent:
             self._calls.send(actions, now, entries_only=False)
             self._calls.ask(actions, now)
-            actions += self._survey.poll(self._polled, now)
-            if self._catching_up.is_needed(now):
-                for peer_id, frames in self._catching_up.next_messages(self._log_sources(), now):
+            actions += self._poller.poll(self._polled, now)
+            if self._catch_up.is_needed(now):
+                for peer_id, frames in self._catch_up.next_messages(self._log_sources(), now):
                     actions.append(LinkAction(peer_id, (frames, None), keep=True))
-        self._steady_until = self._next_full_turn(now)
+        self._steady_until = self._next_full_iteration(now)
         return actions
 
-    def _next_full_turn(self, now: float) -> float:
+    def _next_full_iteration(self, now: float) -> float:
         """Return until when turns may be short, because everything is in order and nothing is due."""
         raft, clients = self.raft, self._clients
         if (
             self._transfer is not None
             or clients.is_holding
             or clients.refusal is not None
-            or self._room.is_scarce
+            or self._room.is_low
             or raft.role is Role.LEARNER
             or (raft.role is Role.CANDIDATE and self.settings.keys is not None)
             or not raft.is_configuration_known
             or self._identities.cluster_id != self._identities.bound_cluster_id
             or (raft.leader_id is not None and raft.leader_id not in raft.configuration)
             or (raft.is_leader and (raft.is_changing or raft.is_removed or raft.leaving))
-            or (self._survey.reports and not raft.commits_in_term)  # A promotion may follow the first commit.
+            or (self._poller.reports and not raft.commits_in_term)  # A promotion may follow the first commit.
             or clients.config_updates.deadline < math.inf
         ):
             return -math.inf
         return min(
-            now + _IDLE_FACTOR * self.limits.short_turns_s,
+            now + _IDLE_FACTOR * self.limits.fast_path_s,
             clients.next_deadline(),
-            self._calls.next_question(),
-            self._survey.deadline,
+            self._calls.next_probe_at(),
+            self._poller.deadline,
         )
 
     @property
     def syncs_in_background(self) -> bool:
-        """Whether `finish_turn` leaves the next sync to the host: see `take_sync`."""
+        """Whether `finish_iteration` leaves the next sync to the host: see `take_sync`."""
         is_long = self._unsynced_size >= self.limits.background_size_min or self.raft.has_slow_disk
         is_settled = self.raft.is_leader and self.raft.configuration is self._configuration
         return is_settled and (is_long or self._sync is not None)
@@ -806,7 +810,7 @@ class Engine:
 
     @property
     def _sync_late_at(self) -> float:
-        return math.inf if self._sync is None else self._sync.began + self._patience + self.raft.patience
+        return math.inf if self._sync is None else self._sync.began + self._patience + self.raft.disk_allowance
 
     @property
     def _is_overtaken(self) -> bool:
@@ -819,13 +823,13 @@ class Engine:
     def _check_sync(self, now: float) -> None:
         """Step down if a sync takes too long, so that the others can elect a leader whose disk does not hang."""
         if now >= self._sync_late_at and self._is_overtaken:
-            limit = f"{self._patience + self.raft.patience:.1f} s"
+            limit = f"{self._patience + self.raft.disk_allowance:.1f} s"
             logger.warning("%s: a sync takes more than %s; stepping down", self.settings.id, limit)
             self.raft.step_down(now, f"a sync of {self.raft.id} takes more than {limit}")
 
     def take_changes(self) -> Changes | None:
         """Return what has changed since the last call, or None. The first call reports everything."""
-        if self.is_short:
+        if self.on_fast_path:
             return None
         raft = self.raft
         leader = _NO_LEADER if raft.known_leader_id is None else (raft.known_leader_id, raft.current_term)
@@ -873,7 +877,7 @@ class Engine:
             or self._sync is not None
             or self._is_collecting
             or clients.has_reads
-            or now >= min(clients.next_deadline(), self._survey.deadline)
+            or now >= min(clients.next_deadline(), self._poller.deadline)
             or not self._calls.knows_all
         ):
             return None
@@ -889,7 +893,7 @@ class Engine:
     def _is_calm(self, now: float) -> bool:
         """Return whether heartbeats need no turn: the last one was recent, and nothing unusual has happened."""
         is_recent = now < self._turned_at + _IDLE_TURN_INTERVAL
-        return is_recent and self._steady_until > -math.inf and not self._calls.has_repeated
+        return is_recent and self._steady_until > -math.inf and not self._calls.has_retried
 
     def take_heartbeat_replies(self) -> ReplyQueue:
         """Return the replies to heartbeats that need no turn; see `receive_other`."""
@@ -924,7 +928,7 @@ class Engine:
             )
 
     @property
-    def is_making_way(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this peer is handing over leadership. That ends when clients can be told who leads now."""
         return self._transfer is not None or self._clients.is_holding
 
@@ -954,7 +958,7 @@ class Engine:
             constants.TRANSFER_NOTICE, self.settings.secret, id, term, target_id, reason
         )
         for peer_id in self.link_urls:
-            if self._calls.is_ours(peer_id):
+            if self._calls.is_zmqraft(peer_id):
                 self._calls.notify(actions, peer_id, frames)
 
     def _release(self, now: float) -> None:
@@ -1009,7 +1013,7 @@ class Engine:
             return
         was = self._stage[0]
         self._stage = stage
-        # The entries that this sync covers may get truncated. `finish_turn` syncs again, after it.
+        # The entries that this sync covers may get truncated. `finish_iteration` syncs again, after it.
         self._sync = None
         if role is Role.CANDIDATE and not self.raft.in_pre_vote:
             self.counters.elections += 1
@@ -1086,7 +1090,7 @@ class Engine:
         polled = self.learners(now) if raft.is_leader else {} if raft.is_admitted else self.admission.urls
         polled.pop(raft.id, None)
         # A learner's own configuration may be so old that only peers it has learned of are left.
-        learned = self._catching_up.learned_urls if raft.role is Role.LEARNER else {}
+        learned = self._catch_up.learned_urls if raft.role is Role.LEARNER else {}
         sources = (raft.configuration, len(raft.leaving), learned, polled)
         if sources == self._link_sources:
             return

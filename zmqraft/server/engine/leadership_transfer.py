@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
-from zmqraft.server.engine.peers.outbound import PeerCalls
+from zmqraft.server.engine.peers.outbound import OutboundRpcs
 
 if TYPE_CHECKING:
     from zmqraft.server.engine.engine import Engine
@@ -36,7 +36,7 @@ class LeadershipTransfer:
     def __init__(
         self,
         raft: Raft,
-        calls: PeerCalls,
+        calls: OutboundRpcs,
         target_id: str | None,
         reason: str,
         *,
@@ -89,7 +89,7 @@ class LeadershipTransfer:
             peer_id
             for peer_id, progress in self._raft.progress.items()
             if peer_id in self._wanted
-            and self._calls.is_ours(peer_id)
+            and self._calls.is_zmqraft(peer_id)
             and (progress.state, progress.match) == (ProgressState.REPLICATE, self._raft.log.last_index)
             and not self._calls.peers[peer_id].outstanding
         ]
@@ -130,7 +130,7 @@ class TransferRequests:
         if not self._new and not self._under_way:
             return
         engine = self._engine
-        if self._under_way and not engine.is_making_way:
+        if self._under_way and not engine.is_transferring:
             for future in self._under_way:
                 if engine.raft.is_leader:
                     future.set_exception(RequestTimeoutError("no other peer took over within the election timeout"))

@@ -25,7 +25,7 @@ class Host(Protocol):
     """What surrounds the engine of a peer. Times are in seconds."""
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the state machine takes more entries now."""
 
     def now(self) -> float:
@@ -95,8 +95,8 @@ class HostLoop:
             self.deadline = min(engine.next_deadline(now), self._host_deadline)
             return False
         if now > self.deadline + _LATE:
-            engine.held_up(now)
-        if actions := engine.begin_turn(now, host.wall_seconds()):
+            engine.note_stall(now)
+        if actions := engine.begin_iteration(now, host.wall_seconds()):
             host.send(actions)
         return True
 
@@ -107,7 +107,7 @@ class HostLoop:
         if began > self._began + _LATE and not raft.is_leader:
             # It has probably stored its vote. A candidate asks for those of the others next.
             raft.wrote(began - self._began, began)
-        actions = engine.finish_turn(began)
+        actions = engine.finish_iteration(began)
         finished = host.now()
         if (sync := engine.take_sync()) is not None:
             host.sync(sync)
@@ -135,7 +135,7 @@ class HostLoop:
         if (snapshot := engine.take_restore()) is not None:
             host.restore(snapshot)
             has_applied = True
-        while engine.submitted_index < raft.commit_index and host.has_room:
+        while engine.submitted_index < raft.commit_index and host.has_capacity:
             batch = engine.take_committed(self._apply_size_max)
             if batch is None:
                 break

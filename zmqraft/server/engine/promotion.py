@@ -15,7 +15,7 @@ from zmqraft.core.raft import Raft
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, change_to
 from zmqraft.server.engine.peers.identities import Identities, Rejection
-from zmqraft.server.engine.peers.polling import RECENT, Report, Survey
+from zmqraft.server.engine.peers.polling import RECENT, Poller, Report
 
 __all__ = ["Promotion"]
 
@@ -34,11 +34,11 @@ def _is_ready(peer_id: str, report: Report) -> bool:
 class Promotion:
     """The peers that are about to become members. Times are in seconds."""
 
-    def __init__(self, raft: Raft, settings: Settings, identities: Identities, survey: Survey) -> None:
+    def __init__(self, raft: Raft, settings: Settings, identities: Identities, survey: Poller) -> None:
         self._raft = raft
         self._listed = dict(settings.peer_urls)
         self._identities = identities
-        self._survey = survey
+        self._poller = survey
         # The change that waits, what its peers had copied when that last changed, and when that was.
         self._change: ClusterConfiguration | None = None
         self._copied: dict[str, int] = {}
@@ -73,9 +73,9 @@ class Promotion:
     def next_change(self, now: float) -> ClusterConfiguration | None:
         """Return the joint configuration that adds the listed learners that have caught up, or None."""
         raft = self._raft
-        if not self._survey.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
+        if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
             return None
-        ready = {id for id, each in self._survey.recent(now).items() if _is_ready(id, each)}
+        ready = {id for id, each in self._poller.recent(now).items() if _is_ready(id, each)}
         if added := [(peer_id, url) for peer_id, url in self._new_listed().items() if peer_id in ready]:
             # The list may contradict the members, for example by giving the url of one to a new id.
             with contextlib.suppress(ChangeRefusedError):
@@ -88,7 +88,7 @@ class Promotion:
         Raises:
             ChangeRefusedError: A quorum would need peers that are not admitted, and they make no progress.
         """
-        raft, reports = self._raft, self._survey.recent(now)
+        raft, reports = self._raft, self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
         missing = self._awaited(change, now).keys() - admitted
         if not missing:

@@ -16,9 +16,9 @@ from zmqraft.server.config.validation import camel_case
 
 if TYPE_CHECKING:
     from zmqraft.server.engine.clients.requests import ClientRequests
-    from zmqraft.server.engine.disk_space import DiskRoom
+    from zmqraft.server.engine.disk_space import DiskMonitor
     from zmqraft.server.engine.engine import Engine
-    from zmqraft.server.engine.peers.outbound import PeerCalls
+    from zmqraft.server.engine.peers.outbound import OutboundRpcs
 
 __all__ = ["ENTRIES", "SECONDS", "Counters", "Histogram", "describe"]
 
@@ -107,7 +107,9 @@ class Counters:
         self.leaders.append((leader_id, term, wall_seconds, reason))
 
 
-def describe(engine: Engine, clients: ClientRequests, calls: PeerCalls, room: DiskRoom, now: float) -> dict[str, Any]:
+def describe(
+    engine: Engine, clients: ClientRequests, calls: OutboundRpcs, room: DiskMonitor, now: float
+) -> dict[str, Any]:
     """Return the status of a peer, as docs/monitoring.md, "Status", describes it."""
     raft, log, counters = engine.raft, engine.log, engine.counters
     heard_at = raft.heard_at(now)
@@ -146,7 +148,7 @@ def describe(engine: Engine, clients: ClientRequests, calls: PeerCalls, room: Di
         "logSize": log.size_between(log.first_index, log.last_index),
         "requestIds": len(log.request_index),
         "compactionWaitsFor": clients.compaction_waits_for,
-        "unknownMembers": engine.foreign_members(),
+        "unknownMembers": engine.zmq_raft_members(),
         "copies": clients.identities.copies,
         "clusterId": engine.cluster_id,
         "admission": None if raft.is_admitted else engine.admission.status(now),

@@ -68,7 +68,7 @@ class Applier:
         self.seconds = Histogram(SECONDS)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether `submit` may be called."""
         return self._thread is None or self._thread.waiting_count < _QUEUE_MAX
 

@@ -42,13 +42,13 @@ class BackgroundThread:
         while (run := self._queue.get()) is not None:
             run()
 
-    def close(self, timeout_s: float | None = None) -> bool:
+    def close(self, timeout: float | None = None) -> bool:
         """Run what was submitted before, then stop. May be called twice, and in the thread itself.
 
-        If this takes longer than ``timeout_s`` seconds, the thread is left behind. Returns whether it has stopped.
+        If this takes longer than ``timeout`` seconds, the thread is left behind. Returns whether it has stopped.
         """
         self._queue.put(None)
         if self._thread is threading.current_thread():
             return True
-        self._thread.join(timeout_s)
+        self._thread.join(timeout)
         return not self._thread.is_alive()

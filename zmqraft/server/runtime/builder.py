@@ -19,7 +19,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.peer import ZmqRaft
-from zmqraft.server.runtime.repair import open_mended
+from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
 
@@ -92,7 +92,7 @@ def build_peer(
         state = persistence(settings)
         stack.callback(state.close)
         settings = _compare_cluster(settings, state)
-        entries = open_mended(settings, log, state, stopped)
+        entries = open_repaired(settings, log, state, stopped)
         stack.callback(entries.close)
         if entries.last_index > 0 and state.current_term == 0:
             raise ConfigurationError(

@@ -250,7 +250,7 @@ class Compactor:
     def _reason_to_wait(self) -> str | None:
         """Return why the log cannot be compacted yet, or None if it can."""
         # The members are asked even if no snapshot waits, so that the answer is known when it is needed.
-        self._engine.foreign_members()
+        self._engine.zmq_raft_members()
         if self._has_none:
             return "the state machine does not take snapshots"
         return None if self._waiting is None else self._why_wait(self._waiting.index)
@@ -261,7 +261,7 @@ class Compactor:
             return f"the state machine must apply the entries up to {index} first"
         if behind := self._consumers_before(index):
             return f"{' and '.join(behind)} must read the entries up to {index} first"
-        if index > self._log.prune_index and (foreign := self._engine.foreign_members()):
+        if index > self._log.prune_index and (foreign := self._engine.zmq_raft_members()):
             names = " and ".join(foreign)
             return f"the request ids up to entry {index} must be forgotten first, because {names} may run zmq-raft"
         return None
@@ -394,7 +394,7 @@ class Compactor:
         request_ids = yield from self._pack_requests(index)
         # Ids that were forgotten meanwhile may be missing.
         forgotten_until = self._log.requests_forgotten_until
-        return SnapshotContext(peers, at, request_ids, forgotten_until, is_ours=not self._engine.foreign_members())
+        return SnapshotContext(peers, at, request_ids, forgotten_until, is_zmqraft=not self._engine.zmq_raft_members())
 
     # --- a snapshot from a file ---------------------------------------------------------------------------------------
 

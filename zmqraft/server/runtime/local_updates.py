@@ -90,14 +90,14 @@ class LocalUpdates:
         self._waiting: list[tuple[int, int, Future[int]]] = []
         self._sequence = itertools.count()
 
-    def update(self, data: Bytes, request_id: bytes | None, deadline_s: float | None) -> Future[Any]:
+    def update(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[Any]:
         """See `ZmqRaft.update`."""
         client = self._open_client()
         update = _LocalUpdate(request_id or new_request_id())
         with self._lock:
             self._updates.setdefault(update.request_id, []).append(update)
         try:
-            committing = client.submit_update(data, request_id=update.request_id, deadline_s=deadline_s)
+            committing = client.submit_update(data, request_id=update.request_id, timeout=timeout)
         except BaseException:
             self._forget(update)
             raise
@@ -115,10 +115,10 @@ class LocalUpdates:
         self._wake()
         return future
 
-    def read_index(self, deadline_s: float | None) -> Future[int]:
+    def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
         future: Future[int] = Future()
-        reading = self._open_client().submit_read_index(deadline_s=deadline_s)
+        reading = self._open_client().submit_read_index(timeout=timeout)
         future.add_done_callback(lambda ended: reading.cancel() if ended.cancelled() else None)
         reading.add_done_callback(lambda read: self._confirmed(future, read))
         return future

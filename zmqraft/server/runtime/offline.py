@@ -35,7 +35,7 @@ from zmqraft.server.runtime.compaction import configuration_at, pieces_of
 from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import describe
-from zmqraft.storage.fs.overlay import ShadowFileSystem
+from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.fs.rotation import keep_copy
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import NEXT_SUFFIX
@@ -205,7 +205,7 @@ def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
     with lock_directory(data.directory):
         skipped = SkippedEntries.load(data.directory)
         # Use a shadow, so that nothing in the log changes, not even what a start would repair.
-        log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=ShadowFileSystem(OS_FILE_SYSTEM))
+        log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=OverlayFileSystem(OS_FILE_SYSTEM))
         with contextlib.closing(log):
             entries = [_find_entry(log, index) for index in indexes]
         skipped.terms.update((entry.index, entry.term) for entry in entries)
@@ -298,7 +298,7 @@ def recover_offline(
 
 def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: FileSystem) -> RecoveryPlan:
     """Open everything as at a start, but without changing it."""
-    shadow = ShadowFileSystem(fs)
+    shadow = OverlayFileSystem(fs)
     try:
         with (
             contextlib.closing(open_persistence(settings, fs=shadow)) as state,

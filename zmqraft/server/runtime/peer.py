@@ -61,7 +61,7 @@ from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import LocalUpdates
 from zmqraft.server.runtime.skipped_entries import GuardedStateMachine
-from zmqraft.server.transport.auth import Access, Doorkeeper, exposed_files
+from zmqraft.server.transport.auth import Access, ZapAuthenticator, exposed_files
 from zmqraft.server.transport.binding import bind
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
@@ -142,7 +142,7 @@ class _IoThreads:
                     found.append(int(name.parent.name))
         return found
 
-    def turned(self, entry_count: int) -> None:
+    def iteration_finished(self, entry_count: int) -> None:
         """Note how many entries a turn has added to the log. Turns that only commit add none, and change nothing."""
         is_busy = entry_count >= _BUSY_ENTRIES_MIN
         if not entry_count or is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
@@ -316,9 +316,9 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         elif thread is not threading.current_thread():
             thread.join()
 
-    def wait_closed(self, timeout_s: float | None = None) -> bool:
-        """Wait until the peer has stopped, for at most ``timeout_s`` seconds. Returns whether it has."""
-        return self._ended.wait(timeout_s)
+    def wait_closed(self, timeout: float | None = None) -> bool:
+        """Wait until the peer has stopped, for at most ``timeout`` seconds. Returns whether it has."""
+        return self._ended.wait(timeout)
 
     def __enter__(self) -> ZmqRaft:
         try:
@@ -345,7 +345,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Answer a message that the state machine has received from a client. From any thread."""
         self._host.send_soon(route, frames)
 
-    def update(self, data: Bytes, *, request_id: bytes | None = None, deadline_s: float | None = None) -> Future[Any]:
+    def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Future[Any]:
         """Append ``data`` to the log through the leader, and have it applied here. From any thread.
 
         The future returns what this peer's state machine has returned for the entry (see
@@ -358,12 +358,12 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         If you cancel the future, the update may still get into the log. Callbacks of the future run in the peer's
         threads, so they must not block or close the peer. While 8192 updates are in flight, this call blocks.
         """
-        return self._started().local_updates.update(data, request_id, deadline_s)
+        return self._started().local_updates.update(data, request_id, timeout)
 
     @property
     def takes_proposals(self) -> bool:
         """Whether `propose` reaches the leader. That is not possible if it is a peer of zmq-raft."""
-        return self.leader_id is None or self.engine.takes_own
+        return self.leader_id is None or self.engine.accepts_local_updates
 
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
         """Append updates to the log through the leader. Each is a request id and its data. From any thread.
@@ -372,7 +372,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         after the next ``leader`` event. If the state machine still does not get an update within a moment, use `update`
         with the same request id.
         """
-        self.call_soon(lambda: self.engine.receive_own(updates, time.monotonic(), time.time()))
+        self.call_soon(lambda: self.engine.receive_local_updates(updates, time.monotonic(), time.time()))
 
     def wait_applied(self, index: int) -> Future[int]:
         """Return a future that finishes when this peer has applied the entry at ``index``. From any thread.
@@ -383,14 +383,14 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         check_integer("index", index, 0)
         return self._started().local_updates.wait_applied(index)
 
-    def read_index(self, *, deadline_s: float | None = None) -> Future[int]:
+    def read_index(self, *, timeout: float | None = None) -> Future[int]:
         """Make this peer's state machine fresh enough for a linearizable read. From any thread.
 
         The leader confirms that it still leads after this call (see `ZmqRaftClient.read_index`). The future returns an
         index as soon as everything that was committed by then is applied here. It fails with NotSupportedError if the
         leader is a peer of zmq-raft, with RequestTimeoutError, or with ClosedError.
         """
-        return self._started().local_updates.read_index(deadline_s)
+        return self._started().local_updates.read_index(timeout)
 
     def compact(self, *, force: bool = False) -> Future[int]:
         """Take a snapshot of the state machine, to replace the log entries up to there. From any thread.
@@ -535,7 +535,7 @@ class _PeerThread:
         if settings.keys is not None:
             self._access = Access(settings.keys, takes_plain=settings.plain_url is not None)
             self._follow_members()
-        self._doorkeeper: Doorkeeper | None = None
+        self._doorkeeper: ZapAuthenticator | None = None
         self.compactor = Compactor(settings, self.engine, log)
         self.transfers = TransferRequests(settings.id, self.engine)
         self.local_updates = LocalUpdates(settings, self.engine.last_applied, lambda: self.engine.cluster_id)
@@ -556,7 +556,7 @@ class _PeerThread:
         self._links_at = math.inf
         self._has_lost_link = False
         self._poller = zmq.Poller()
-        # Without the links, for the time of `Engine.rests_until`.
+        # Without the links, for the time of `Engine.idle_until`.
         self._resting_poller = zmq.Poller()
         self._applier: Applier
         self._guarded: GuardedStateMachine
@@ -650,7 +650,7 @@ class _PeerThread:
         self._context = stack.enter_context(zmq.Context())
         self._io_threads = _IoThreads(self._context)
         if self._access is not None:
-            self._doorkeeper = stack.enter_context(Doorkeeper(self._context, self._access, self._settings.id))
+            self._doorkeeper = stack.enter_context(ZapAuthenticator(self._context, self._access, self._settings.id))
         self._router = self._context.socket(zmq.ROUTER)
         self._linger_ms = 0
         stack.callback(lambda: self._router.close(self._linger_ms))
@@ -710,7 +710,7 @@ class _PeerThread:
             self._close_until = now + _MAKING_WAY_TIMEOUT
             if len(engine.raft.configuration.peers) > 1:
                 engine.begin_transfer(None, now, f"{engine.raft.id} is being closed", must=True)
-        return not engine.is_making_way or now >= self._close_until
+        return not engine.is_transferring or now >= self._close_until
 
     def _stop_compacting(self) -> None:
         self.compactor.close()
@@ -735,9 +735,9 @@ class _PeerThread:
     def receive(self, deadline: float) -> bool:
         """Wait until a socket is readable or the deadline has come, and pass in what has arrived."""
         engine, has_work, began = self.engine, False, time.monotonic()
-        poller, rests_until = self._poller, engine.rests_until(began)
-        if rests_until > began:
-            poller, deadline = self._resting_poller, min(deadline, rests_until)
+        poller, idle_until = self._poller, engine.idle_until(began)
+        if idle_until > began:
+            poller, deadline = self._resting_poller, min(deadline, idle_until)
         if self._links_at < deadline:
             deadline = self._links_at
         wait_ms = min(math.ceil(max(deadline - began, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
@@ -748,7 +748,7 @@ class _PeerThread:
                 self._tick_at = -math.inf
             for _ in range(len(self._calls)):
                 self._calls.popleft()()
-            has_work = has_work or engine.has_answers
+            has_work = has_work or engine.has_client_work
         for peer_id, link in self._links.items():
             if poller is self._resting_poller or link.socket in readable:
                 if link.has_kept and link.flush():
@@ -924,8 +924,8 @@ class _PeerThread:
         self.call_soon(fail)
 
     @property
-    def has_room(self) -> bool:
-        return self._applier.has_room
+    def has_capacity(self) -> bool:
+        return self._applier.has_capacity
 
     def apply(self, batch: EntryBatch, term: int) -> None:
         if self._publisher is not None:
@@ -940,7 +940,7 @@ class _PeerThread:
     def _applied_elsewhere(self, index: int) -> None:
         """Note what the state machine has applied in its own thread.
 
-        If that is everything, there may be no need for a turn: see `Engine.has_answers`.
+        If that is everything, there may be no need for a turn: see `Engine.has_client_work`.
         """
         self._calls.append(lambda: self._applied(index))
         self.wake(_TURN if index < self.engine.raft.commit_index else _NO_TURN)
@@ -1025,7 +1025,7 @@ class _PeerThread:
 
     def tick(self, now: float) -> float:
         log, last_index = self.engine.log, self.engine.log.last_index
-        self._io_threads.turned(last_index - self._turned_index)
+        self._io_threads.iteration_finished(last_index - self._turned_index)
         self._turned_index = last_index
         if log.wants_preparation and not self._is_preparing:
             self._is_preparing = True

@@ -40,7 +40,7 @@ _CHECK_INTERVAL: Final = 0.1
 _REMIND: Final = 10.0
 
 
-def open_mended(
+def open_repaired(
     settings: Settings,
     open_log: Callable[[Settings], LogBase],
     state: PersistenceBase,

@@ -1,7 +1,7 @@
 """Decides who may connect to a peer, and what each client may do. See docs/security.md, "Roles".
 
-`Doorkeeper` admits connections by their keys. Then `Access.allows` checks every message, so a role that is taken away
-ends at once, even for clients that stay connected.
+`ZapAuthenticator` admits connections by their keys. Then `Access.allows` checks every message, so a role that is taken
+away ends at once, even for clients that stay connected.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from zmqraft import constants
 from zmqraft.errors import ConfigurationError, PeerFailedError
 from zmqraft.protocol.keys import KeyRole, Keys, check_private, file_version, read_authorized_keys
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.peers.inbound import PeerRequests
+from zmqraft.server.engine.peers.inbound import InboundRpcs
 
 logger = logging.getLogger(__name__)
 
@@ -71,8 +71,8 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
     if message_type in (constants.CONSUMER_UPDATE, constants.UPDATES):
         return KeyRole.WRITER
     # The other messages of our own are between peers.
-    is_own = message_type.startswith(constants.CAPABILITIES)
-    return KeyRole.PEER if is_own or PeerRequests.is_peer_type(message_type) else KeyRole.WRITER
+    is_extended = message_type.startswith(constants.CAPABILITIES)
+    return KeyRole.PEER if is_extended or InboundRpcs.is_peer_type(message_type) else KeyRole.WRITER
 
 
 class Access:
@@ -171,7 +171,7 @@ def exposed_files(settings: Settings) -> dict[str, str]:
     return exposed
 
 
-class Doorkeeper:
+class ZapAuthenticator:
     """Answers libzmq's questions whether a key may connect (ZAP, https://rfc.zeromq.org/spec/27/).
 
     Enter the context before a socket of the ZeroMQ context is bound, and leave it after they are closed. It has its own
@@ -196,7 +196,7 @@ class Doorkeeper:
         self.refused = 0
         self._thread = threading.Thread(target=self._run, name=f"zmqraft {peer_id} admits", daemon=True)
 
-    def __enter__(self) -> Doorkeeper:
+    def __enter__(self) -> ZapAuthenticator:
         self._socket.bind(_ADDRESS)
         self._thread.start()
         return self

@@ -111,9 +111,9 @@ def _is_interface(name: str) -> bool:
 
 
 def _resolve(
-    endpoints: Sequence[Endpoint], is_done: Callable[[], bool], timeout_s: float, is_closing: Callable[[], bool]
+    endpoints: Sequence[Endpoint], is_done: Callable[[], bool], timeout: float, is_closing: Callable[[], bool]
 ) -> None:
-    deadline = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         for endpoint in endpoints:
             endpoint.refresh()

@@ -24,7 +24,7 @@ from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
-from zmqraft.server.transport.auth import Access, Doorkeeper
+from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
 from zmqraft.storage import StatePersistence
 
@@ -81,7 +81,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._persistence = persistence
         self._keys = keys
         self._access: Access | None = None
-        self._doorkeeper: Doorkeeper | None = None
+        self._doorkeeper: ZapAuthenticator | None = None
         # The key of each subscriber, by the file descriptor of its connection, and the roles that were last checked.
         self._subscribers: dict[int, str] = {}
         self._roles: object = None
@@ -141,7 +141,7 @@ class BroadcastStateMachine(StateMachineBase):
         context = self._resources.enter_context(zmq.Context())
         if self._keys is not None:
             self._access = Access(self._keys)
-            self._doorkeeper = self._resources.enter_context(Doorkeeper(context, self._access, peer.id))
+            self._doorkeeper = self._resources.enter_context(ZapAuthenticator(context, self._access, peer.id))
         socket = context.socket(zmq.XPUB)
         socket.setsockopt(zmq.XPUB_MANUAL, 1)
         self._resources.callback(socket.close, _LINGER_MS)

@@ -10,7 +10,7 @@ import errno
 from zmqraft.storage.fs.file_system import FileSystem
 
 
-class ShadowFileSystem(FileSystem):
+class OverlayFileSystem(FileSystem):
     """Shows the files of another file system, together with the changes that were made here.
 
     It supports only what opening a log needs. Making a file raises OSError (EROFS), and a renamed file disappears.

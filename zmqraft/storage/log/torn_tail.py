@@ -76,7 +76,7 @@ _log = logging.getLogger(__name__)
 class Findings:
     """Receives what is wrong in a log that is opened. Here, repairs are logged, and the first damage is raised.
 
-    `zmqraft.storage.recovery.verification` collects all findings instead. So the code that opens a log goes on after damage.
+    `zmqraft.storage.recovery.verification` collects all findings instead. So opening continues after damage.
     """
 
     #: Whether anything was damaged so far.

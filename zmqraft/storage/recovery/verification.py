@@ -1,6 +1,6 @@
 """Check all files of a peer, and find out what its next start would do about them. Nothing is changed.
 
-A log is opened on a `ShadowFileSystem`, by the code that a peer uses, but this does not stop at the first error. So a
+A log is opened on a `OverlayFileSystem`, by the code that a peer uses, but this does not stop at the first error. So a
 peer starts with whatever is called good here.
 
 Each finding is one of these:
@@ -26,7 +26,7 @@ from zmqraft.constants import INDEX_FILE_CAPACITY
 from zmqraft.errors import CorruptionError, StorageError
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
-from zmqraft.storage.fs.overlay import ShadowFileSystem
+from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
@@ -231,7 +231,7 @@ def _verify_log(
 ) -> dict[str, FileReport]:
     """Check these files of a log. Without a snapshot, the log may begin anywhere."""
     found = _Collected(file for _, file in files)
-    directory, snapshot = LogDirectory(ShadowFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
+    directory, snapshot = LogDirectory(OverlayFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
     try:
         open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), found).close()
     except CorruptionError as error:

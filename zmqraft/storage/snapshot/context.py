@@ -65,7 +65,7 @@ def encode_context(context: SnapshotContext) -> bytes:
     parts = []
     if context.peers is not None:
         peers = check_peers(context.peers)
-        value = {"index": context.peers_index, "peers": peers, "ours": context.is_ours}
+        value = {"index": context.peers_index, "peers": peers, "ours": context.is_zmqraft}
         parts.append(encode_segment(_CONF, encode_json(value)))
     if context.request_ids or context.requests_forgotten_until:
         head = _REQS_HEAD.pack(_VERSION, context.requests_forgotten_until)
@@ -97,13 +97,13 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
 
     Raises CorruptionError, OSError.
     """
-    peers, peers_index, is_ours = None, 0, False
+    peers, peers_index, is_zmqraft = None, 0, False
     if (segment := segments.get(_CONF)) is not None:
         try:
             value = decode_json(read(segment.length, segment.offset))
             if not isinstance(value, dict) or not isinstance(value.get("index"), int) or value["index"] < 0:
                 raise ValueError(f"not a configuration with its index: {shown(value)}")
-            peers, peers_index, is_ours = check_peers(value.get("peers")), value["index"], value.get("ours") is True
+            peers, peers_index, is_zmqraft = check_peers(value.get("peers")), value["index"], value.get("ours") is True
         except (ValueError, RemoteProtocolError) as error:
             raise damage(path, f"bad configuration at offset {segment.offset}: {error}", segment.offset) from None
     request_ids, forgotten_until = b"", 0
@@ -113,4 +113,4 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
             raise damage(path, f"bad request ids at offset {segment.offset}", segment.offset)
         forgotten_until = _REQS_HEAD.unpack_from(data)[1]
         request_ids = data[_REQS_HEAD.size :]
-    return SnapshotContext(peers, peers_index, request_ids, forgotten_until, is_ours)
+    return SnapshotContext(peers, peers_index, request_ids, forgotten_until, is_zmqraft)

@@ -58,11 +58,11 @@ class SimulatedClient:
         in_flight: int = 1,
         think_s: float = 0.05,
         keys: int = 3,
-        timeout_s: float = 0.5,
+        timeout: float = 0.5,
         reads: float = 0.08,
         command: Callable[[Random], bytes] | None = None,
     ) -> None:
-        """``reads`` is the fraction of requests that ask for a read index. After ``timeout_s`` seconds without a reply,
+        """``reads`` is the fraction of requests that ask for a read index. After ``timeout`` seconds without a reply,
         the client turns to another peer. ``command`` returns the data of the next update. By default, that is a command
         for `KeyValueMachine` with one of ``keys`` keys."""
         self.name = name
@@ -79,7 +79,7 @@ class SimulatedClient:
         self._in_flight = in_flight
         self._think_s = think_s
         self._keys = keys
-        self._timeout_s = timeout_s
+        self._timeout_s = timeout
         self._reads = reads
         self._command = command
         self._pending: dict[bytes, _Pending] = {}

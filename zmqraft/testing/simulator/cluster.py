@@ -50,7 +50,7 @@ _OTHER_WORDS = frozenset(
         constants.FRAGMENT,
         constants.TRANSFER_NOTICE,
         constants.INSTALL_SNAPSHOT,
-        constants.OWN_INSTALL_SNAPSHOT,
+        constants.EXTENDED_INSTALL_SNAPSHOT,
     }
 )
 
@@ -74,7 +74,7 @@ class ClusterBase(Generic[_Peer]):
             snapshot_pause_max=0.0,
         )
         #: The number of turns, and how many of them were short.
-        self.turns = self.short_turns = 0
+        self.turns = self.fast_iterations = 0
         self.ids: list[str] = []
         self.peers: dict[str, _Peer] = {}
         self._events: list[tuple[float, int, Callable[[], object]]] = []
@@ -148,7 +148,7 @@ class ClusterBase(Generic[_Peer]):
 
     # --- what peers report --------------------------------------------------------------------------------------------
 
-    def turned(self, peer: _Peer) -> None:
+    def iteration_finished(self, peer: _Peer) -> None:
         """The peer has finished a step, so its invariants can be checked."""
 
     def ended(self, peer: _Peer, failure: BaseException) -> None:
@@ -340,10 +340,10 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     def _refuse(self, peer: SimulatedPeer, failure: BaseException) -> None:
         raise Violation("refusal", f"{peer.id} does not start: {failure}") from failure
 
-    def turned(self, peer: SimulatedPeer) -> None:
+    def iteration_finished(self, peer: SimulatedPeer) -> None:
         if peer.engine is not None:
             self.invariants.check(peer)
-            self.routes.turned(peer)
+            self.routes.iteration_finished(peer)
 
     def role_changed(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")

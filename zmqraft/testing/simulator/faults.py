@@ -367,7 +367,7 @@ class Faults:
         return peer.id in self._lost or not self._cluster.invariants.holds(peer.id, failure.index or 0)
 
     def _mend(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
-        """Repair the log like `open_mended`, with the committed entries or the snapshot of another peer."""
+        """Repair the log like `open_repaired`, with the committed entries or the snapshot of another peer."""
         damage = find_damage(failure, fs=peer.disk)
         if damage is None:
             raise Violation("refusal", f"{peer.id} cannot be repaired: {failure}") from failure
@@ -455,7 +455,7 @@ class Faults:
 
     def _slow_disk(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
-        before = victim.slow_turns
+        before = victim.slow_iterations
 
         def begin() -> None:
             nonlocal victim, before
@@ -463,13 +463,13 @@ class Faults:
                 # Nothing has come of it: the peer has nothing to write, or another fault has stopped it.
                 end()
                 victim = self._victim(random)
-                before = victim.slow_turns
+                before = victim.slow_iterations
             victim.disk.sync_s = fault.value
 
         def end() -> None:
             victim.disk.sync_s = 0.0
 
-        self._last(fault, begin, end, lambda: victim.slow_turns > before)
+        self._last(fault, begin, end, lambda: victim.slow_iterations > before)
 
     _hanging_disk = _slow_disk
 
@@ -522,7 +522,7 @@ class Faults:
     def _foreign_crash(self, fault: Fault, random: Random) -> None:
         """Leave the data of a peer as if zmq-raft had run on it and crashed while appending."""
         victim = self._victim(random)
-        if victim.is_in_turn or victim.log.is_syncing or victim.disk.is_faulty:
+        if victim.in_iteration or victim.log.is_syncing or victim.disk.is_faulty:
             self._retry(fault)
             return
         self._cluster.close(victim.id)

@@ -24,7 +24,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, decode_
 from zmqraft.server.engine.engine import Engine
 from zmqraft.testing.simulator.disk import SimulatedDisk
 from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import Conduct, Violation
+from zmqraft.testing.simulator.protocol_invariants import ProtocolInvariants, Violation
 
 #: The maximum number of uncommitted updates that a leader accepts in its term.
 UNCOMMITTED_MAX = 8
@@ -165,7 +165,7 @@ class Invariants(Agreement):
         self.configurations: dict[str, ClusterConfiguration] = {}
         # By index: the first peer that has applied the entry, and its state then.
         self._states: dict[int, tuple[str, object]] = {}
-        self.conduct = Conduct()
+        self.conduct = ProtocolInvariants()
         #: How much was checked, to notice runs that check nothing.
         self.acknowledged = 0
         self.acknowledged_until = 0
@@ -252,7 +252,7 @@ class Invariants(Agreement):
     def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         """Check log matching (section 5.3): an index and a term identify an entry and the one before it."""
         known = self._known[peer.id]
-        log, known.written_at = known.log, peer.turn_began
+        log, known.written_at = known.log, peer.iteration_began
         if batch.first_index != len(log) + 1:
             raise Violation("gap", f"{peer.id} appends entry {batch.first_index} after entry {len(log)}")
         previous = log[-1] if log else None
@@ -297,7 +297,7 @@ class Invariants(Agreement):
         does not know the later term yet may follow it.
         """
         known, committed = self._known[peer.id], self.committed
-        log, known.written_at = known.log, peer.turn_began
+        log, known.written_at = known.log, peer.iteration_began
         term = peer.running.raft.current_term
         is_committed = index < min(len(log), len(committed)) and log[index] == committed[index]
         if is_committed and self._commit_terms[index] <= term:
@@ -311,7 +311,7 @@ class Invariants(Agreement):
         """Check a snapshot that is installed: its entries are committed. The log keeps the entries after the snapshot
         if it has the snapshot's last entry."""
         known, index = self._known[peer.id], snapshot.index
-        log, known.written_at = known.log, peer.turn_began
+        log, known.written_at = known.log, peer.iteration_began
         pairs = zip(log, self.committed, strict=False)
         known.replacing = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
         if index > len(self.committed) or self.committed[index - 1].term != snapshot.term:
@@ -349,7 +349,7 @@ class Invariants(Agreement):
             raise Violation("configuration", f"{peer.id} uses the one at {index}, but the last in its log is at {last}")
         if raft.role is Role.LEADER:
             self._check_leader(peer, known)
-        self.conduct.turned(peer)
+        self.conduct.iteration_finished(peer)
 
     def _committed(self, peer: SimulatedPeer, before: int, until: int) -> None:
         """Check state machine safety: all peers commit the same entries, and these are on the disks of a quorum."""
@@ -424,10 +424,10 @@ class Invariants(Agreement):
         raft = peer.running.raft
         term = raft.current_term
         since, sync_term = peer.sync_began
-        late_at = since + self._election_max(peer) + raft.patience
-        is_late = peer.log.is_syncing and sync_term == term and peer.turn_began >= late_at
+        late_at = since + self._election_max(peer) + raft.disk_allowance
+        is_late = peer.log.is_syncing and sync_term == term and peer.iteration_began >= late_at
         # If the others have not written the same either, they would not lead better.
-        if is_late and peer.turn_commit >= peer.sync_index:
+        if is_late and peer.iteration_commit >= peer.sync_index:
             raise Violation("hanging disk", f"{peer.id} still leads, although it has waited for its disk since {since}")
         if len(known.log) > raft.commit_index + UNCOMMITTED_MAX:
             self._check_bound(peer)
@@ -546,7 +546,10 @@ class Invariants(Agreement):
         term and not one for each entry (section 5.3). If the log was written in this turn, it may already differ from
         the one in the reply."""
         log, before = self.logs[peer.id], conflict - 1
-        if self._known[peer.id].written_at == peer.turn_began or not peer.running.raft.commit_index < before < previous:
+        if (
+            self._known[peer.id].written_at == peer.iteration_began
+            or not peer.running.raft.commit_index < before < previous
+        ):
             return
         if previous <= len(log) and log[before - 1].term == log[previous - 1].term:
             raise Violation("conflict", f"{peer.id} asks for {conflict}, but {before} has the same term as {previous}")

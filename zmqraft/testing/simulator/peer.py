@@ -182,18 +182,18 @@ class PeerLink(Emitter):
 
     @property
     def takes_proposals(self) -> bool:
-        return self.leader_id is None or self._peer.running.takes_own
+        return self.leader_id is None or self._peer.running.accepts_local_updates
 
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
         def propose() -> None:
             taken, peer = [*updates], self._peer
             self._cluster.proposed(peer, (request_id for request_id, _ in taken))
-            peer.running.receive_own(taken, peer.now(), peer.wall_seconds())
+            peer.running.receive_local_updates(taken, peer.now(), peer.wall_seconds())
 
         self.call_soon(propose)
 
-    def update(self, data: Bytes, *, request_id: bytes | None = None, deadline_s: float | None = None) -> Future[Any]:
-        return self._peer.local_updates.update(data, request_id, deadline_s)
+    def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Future[Any]:
+        return self._peer.local_updates.update(data, request_id, timeout)
 
     def compact(self, *, force: bool = False) -> Future[int]:
         future = self._peer.compactor.request(force=force, install=False)
@@ -223,7 +223,7 @@ class _LocalUpdates(LocalUpdates):
 class SimulatedPeer:
     """A peer and its disk, which outlives its processes. It is the `Host` of its own loop."""
 
-    has_room = True
+    has_capacity = True
 
     def __init__(
         self,
@@ -251,21 +251,21 @@ class SimulatedPeer:
         #: The peer does nothing until this time, as if it were stopped by SIGSTOP.
         self.paused_until = 0.0
         #: The peer's monotonic time when it last began to receive, and its term then.
-        self.turn_began = 0.0
-        self.turn_term = 0
+        self.iteration_began = 0.0
+        self.iteration_term = 0
         #: The time and the term at the beginning of the latest background sync.
         self.sync_began = (0.0, 0)
         #: The last index that this sync covers, and the commit index at the beginning of the latest turn.
-        self.sync_index = self.turn_commit = 0
+        self.sync_index = self.iteration_commit = 0
         #: The longest that this process has waited for others beyond the usual time, in seconds.
-        self.patience = 0.0
+        self.disk_allowance = 0.0
         #: The number of turns in which the peer waited for its disk.
-        self.slow_turns = 0
+        self.slow_iterations = 0
         #: The messages that have arrived: a peer id and the frames of its reply. For a message to the ROUTER socket,
         #: the peer id is empty.
         self.inbox: list[tuple[str, list[bytes]]] = []
         #: Whether the peer is waiting for its disk in the middle of a turn.
-        self.is_in_turn = False
+        self.in_iteration = False
         self.compactor: Compactor
         self.transfers: TransferRequests
         self.local_updates: LocalUpdates
@@ -301,7 +301,7 @@ class SimulatedPeer:
     def start(self) -> None:
         """Open the data and start the peer. Raises what a real peer raises if it refuses to start."""
         self.stop()
-        self.failure, self.patience = None, 0.0
+        self.failure, self.disk_allowance = None, 0.0
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
         machine = self.machine = self._make_machine()
@@ -354,7 +354,7 @@ class SimulatedPeer:
         self.inbox = []
         self._calls = []
         self._links = {}
-        self.is_in_turn = False
+        self.in_iteration = False
         self._turn_at = math.inf
 
     # --- turns --------------------------------------------------------------------------------------------------------
@@ -378,7 +378,7 @@ class SimulatedPeer:
     def schedule(self, when: float) -> None:
         """Let the peer look at its inbox and its clock at this time, unless it does so earlier."""
         when = max(when, self.paused_until)
-        if self.is_in_turn or when >= self._turn_at:
+        if self.in_iteration or when >= self._turn_at:
             return
         self._turn_at = when
         incarnation = self.incarnation
@@ -390,7 +390,7 @@ class SimulatedPeer:
             if self.paused_until > self._cluster.now:
                 self.schedule(self.paused_until)
             else:
-                self.guard(self.take_turn)
+                self.guard(self.run_iteration)
 
         self._cluster.at(when, turn)
 
@@ -425,31 +425,35 @@ class SimulatedPeer:
             self.stop()
             self._cluster.ended(self, failure)
         else:
-            self._cluster.turned(self)
+            self._cluster.iteration_finished(self)
 
-    def take_turn(self) -> None:
+    def run_iteration(self) -> None:
         """Take a turn if there is something to do. If the disk is slow, the turn ends later."""
         raft, changes = self.running.raft, self.disk.changes
-        self.turn_began, self.turn_term, self.turn_commit = self.now(), raft.current_term, raft.commit_index
+        self.iteration_began, self.iteration_term, self.iteration_commit = (
+            self.now(),
+            raft.current_term,
+            raft.commit_index,
+        )
         if not self._loop.begin():
             self._schedule_next()
             return
-        self.is_in_turn = True
+        self.in_iteration = True
         has_stored = self.disk.changes > changes or raft.synced_index < raft.log.last_index
         if self.disk.sync_s and has_stored and not self.running.syncs_in_background:
-            self.slow_turns += 1
+            self.slow_iterations += 1
             # The thread waits for the disk, and new messages wait for the thread. A leader that syncs in the background
             # does not wait here. Its sync takes time in `sync`.
-            self.later(self.disk.sync_s, self._finish_turn)
+            self.later(self.disk.sync_s, self._finish_iteration)
         else:
-            self._finish_turn()
+            self._finish_iteration()
 
-    def _finish_turn(self) -> None:
+    def _finish_iteration(self) -> None:
         self._loop.finish()
-        self.patience = max(self.patience, self.running.raft.patience)
+        self.disk_allowance = max(self.disk_allowance, self.running.raft.disk_allowance)
         self._cluster.turns += 1
-        self._cluster.short_turns += self.running.is_short
-        self.is_in_turn = False
+        self._cluster.fast_iterations += self.running.on_fast_path
+        self.in_iteration = False
         self._schedule_next()
 
     def _schedule_next(self) -> None:
@@ -498,7 +502,7 @@ class SimulatedPeer:
 
     def sync(self, sync: BackgroundSync) -> None:
         self.sync_began, self.sync_index = (sync.began, self.running.raft.current_term), sync.last_index
-        self.slow_turns += self.disk.sync_s > 0
+        self.slow_iterations += self.disk.sync_s > 0
         self.later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
 
     def finish_sync(self, sync: BackgroundSync) -> None:

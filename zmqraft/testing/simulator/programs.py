@@ -142,17 +142,17 @@ class _Program(PeerBase):
         self.node = node
         #: How many calls are under way.
         self.under_way = 0
-        self._begin(node, wait=False, deadline_s=_DEADLINE_S)
+        self._begin(node, wait=False, timeout=_DEADLINE_S)
 
     def _new_signal(self) -> Signal:
         return self._node.runner.new_signal()
 
-    async def _result(self, future: Future[_T], timeout_s: float | None = None) -> _T:
+    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
         return await self._node.runner.result(future)
 
     async def _submit(self, data: bytes) -> bytes:
         result: Future[bytes] = Future()
-        self._node.submit(data, self._request_id or self._node.runner.new_request_id(), self._deadline_s, result)
+        self._node.submit(data, self._request_id or self._node.runner.new_request_id(), self._timeout, result)
         return await self._node.runner.result(result)
 
     async def apply(self, command: BoundCommand[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -328,13 +328,13 @@ class Programs:
         program = node.program
         objects: dict[str, Any] = node.replica.objects
         ledger, store = objects["Ledger"], objects["KeyValue"]
-        key, ttl_s = random.choice("abc"), random.choice((None, 0.3, 2.0))
+        key, ttl = random.choice("abc"), random.choice((None, 0.3, 2.0))
         note = program.Note("from a program", random.choice([*program.Color]))
         calls: list[tuple[Any, dict[str, Any]]] = [
             (ledger.write, {"call": str(number), "note": note}),
             (ledger.write, {"call": str(number), "note": note}),
             (ledger.fail, {"call": str(number)}),
-            (store.put, {"key": key, "value": number, "ttl_s": ttl_s}),
+            (store.put, {"key": key, "value": number, "ttl": ttl}),
             (store.delete, {"key": key}),
         ]
         if program is _NEW:

@@ -1,8 +1,8 @@
 """Checks how peers behave towards each other and towards clients.
 
-`Conduct` checks elections. A peer that hears a leader stays with it for a while. A peer that hears none stands for
-election. Replies never state an outdated term. Whether a peer has heard its leader is derived from the messages, not
-from the peer's own state. If that is uncertain, the peer gets the benefit of the doubt.
+`ProtocolInvariants` checks elections. A peer that hears a leader stays with it for a while. A peer that hears none
+stands for election. Replies never state an outdated term. Whether a peer has heard its leader is derived from the
+messages, not from the peer's own state. If that is uncertain, the peer gets the benefit of the doubt.
 
 `Routes` checks that clients get an answer once their updates are applied. A leader owes an answer only for the latest
 request for an update, and only if it has led since then in the same term.
@@ -20,7 +20,7 @@ from zmqraft.core.raft import Role
 from zmqraft.protocol import Protocols, decode_uint
 from zmqraft.testing.simulator.peer import SimulatedPeer
 
-__all__ = ["Conduct", "Routes", "Violation"]
+__all__ = ["ProtocolInvariants", "Routes", "Violation"]
 
 _TINY_S = 1e-6
 #: The number of requests to remember for each peer.
@@ -35,7 +35,7 @@ class Violation(AssertionError):  # noqa: N818
         self.name = name
 
 
-class Conduct:
+class ProtocolInvariants:
     """What each peer has heard and said. Times are those of the peer's own clock."""
 
     def __init__(self) -> None:
@@ -60,51 +60,53 @@ class Conduct:
             self._heard.pop(peer_id, None)
             self._excused[peer_id] = 2
 
-    def turned(self, peer: SimulatedPeer) -> None:
+    def iteration_finished(self, peer: SimulatedPeer) -> None:
         """Check that a follower stands for election in time if it neither hears a leader nor votes (section 5.2)."""
-        raft, is_in_turn = peer.running.raft, peer.is_in_turn
+        raft, in_iteration = peer.running.raft, peer.in_iteration
         is_spoken_to = self._spoken_to[peer.id] > 0
-        if not is_in_turn:
+        if not in_iteration:
             for turns in (self._spoken_to, self._excused):
                 if turns[peer.id]:
                     turns[peer.id] -= 1
         since, role, incarnation = self._waiting[peer.id]
         # A peer that gets a pre-vote may stand itself. In the same turn, a vote request with a higher term can make it
         # a follower again, so it was a candidate although its role never changed between turns.
-        has_stood = self._answered_at.get(peer.id) == peer.turn_began and peer.turn_term < raft.current_term
+        has_stood = self._answered_at.get(peer.id) == peer.iteration_began and peer.iteration_term < raft.current_term
         is_waiting = raft.role is role is Role.FOLLOWER and incarnation == peer.incarnation and not has_stood
         # A peer that was held up listens for another election timeout.
-        was_paused = peer.turn_began - self._turned_at.get(peer.id, 0.0) > peer.settings.election_timeout_max / 1000
-        self._turned_at[peer.id] = peer.turn_began
+        was_paused = (
+            peer.iteration_began - self._turned_at.get(peer.id, 0.0) > peer.settings.election_timeout_max / 1000
+        )
+        self._turned_at[peer.id] = peer.iteration_began
         if not (is_waiting and raft.is_configuration_known) or is_spoken_to or was_paused:
-            self._waiting[peer.id] = (peer.turn_began, raft.role, peer.incarnation)
-        elif not is_in_turn and peer.turn_began - since > self._patience(peer):
+            self._waiting[peer.id] = (peer.iteration_began, raft.role, peer.incarnation)
+        elif not in_iteration and peer.iteration_began - since > self._patience(peer):
             raise Violation("idle", f"{peer.id} has heard no leader since {since}, but does not stand for election")
 
     @staticmethod
     def _patience(peer: SimulatedPeer) -> float:
         # A peer that is held up for less than a timeout, just before it would stand, then waits for another one.
         longest = 3 * peer.settings.election_timeout_max + constants.ELECTION_TIMEOUT_START_EXTRA_MS
-        return longest / 1000 + 3 * peer.patience + _TINY_S
+        return longest / 1000 + 3 * peer.disk_allowance + _TINY_S
 
     def _waits_anew(self, peer: SimulatedPeer) -> None:
-        self._waiting[peer.id] = (peer.turn_began, peer.running.raft.role, peer.incarnation)
+        self._waiting[peer.id] = (peer.iteration_began, peer.running.raft.role, peer.incarnation)
 
     def vote_replied(self, peer: SimulatedPeer, term: int, *, granted: bool, is_pre_vote: bool) -> None:
         """Check that a peer states its latest term (section 5.1), and does not move to a candidate's term while it
         hears a leader (end of section 6)."""
-        if term < peer.turn_term:
-            raise Violation("stated term", f"{peer.id} states term {term}, but was in term {peer.turn_term}")
+        if term < peer.iteration_term:
+            raise Violation("stated term", f"{peer.id} states term {term}, but was in term {peer.iteration_term}")
         heard_at, incarnation, heard_term = self._heard.get(peer.id, (0.0, 0, 0))
-        since = peer.turn_began - heard_at
+        since = peer.iteration_began - heard_at
         is_recent = 0 < since < peer.settings.election_timeout_min / 1000 - _TINY_S
-        has_gone = max(heard_term, peer.turn_term) < term
+        has_gone = max(heard_term, peer.iteration_term) < term
         if incarnation == peer.incarnation and has_gone and is_recent:
             raise Violation("disturbed", f"{peer.id} goes to term {term}, {since:.3f} s after it heard its leader")
         if granted:
             self._waits_anew(peer)
         elif is_pre_vote:
-            self._answered_at[peer.id] = peer.turn_began
+            self._answered_at[peer.id] = peer.iteration_began
 
     def append_replied(
         self, peer: SimulatedPeer, request: Sequence[bytes], reply: Sequence[bytes], *, is_repeated: bool
@@ -114,7 +116,7 @@ class Conduct:
         if term == decode_uint(request[3]):
             self._waits_anew(peer)
             if not is_repeated and not self._excused[peer.id]:
-                self._heard[peer.id] = (peer.turn_began, peer.incarnation, term)
+                self._heard[peer.id] = (peer.iteration_began, peer.incarnation, term)
             elif term > self._heard.get(peer.id, (0.0, 0, term))[2]:
                 del self._heard[peer.id]
 
@@ -171,7 +173,7 @@ class Routes:
         if due := [requests[each] for each in request_ids if each in requests]:
             self._due[peer.id] += due
 
-    def turned(self, peer: SimulatedPeer) -> None:
+    def iteration_finished(self, peer: SimulatedPeer) -> None:
         """After a turn, check that every request whose update was applied in it has its answer."""
         if not self._due:
             return
@@ -181,7 +183,7 @@ class Routes:
                 self._requests[peer.id].get(request.request_id) is request
                 and (request.incarnation, request.term) == (peer.incarnation, engine.raft.current_term)
                 and engine.raft.is_leader
-                and not engine.is_making_way
+                and not engine.is_transferring
                 and not any(frames is request.frames for _, frames in peer.inbox)
             )
             if is_owed:

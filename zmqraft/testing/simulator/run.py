@@ -55,7 +55,7 @@ class RunResult:
     acknowledged: int = 0
     leaders: int = 0
     turns: int = 0
-    short_turns: int = 0
+    fast_iterations: int = 0
     counts: Counter[str] = field(default_factory=Counter)
 
 
@@ -70,7 +70,7 @@ class Workload:
     #: Whether each peer has a program with replicated objects, instead of ``machine``.
     has_programs: bool = False
     #: Whether turns may be short. The traces must be the same without that.
-    has_short_turns: bool = True
+    uses_fast_path: bool = True
 
 
 def _no_state(_: StateMachineBase) -> None:
@@ -124,8 +124,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         # clocks write wrong times to the log. With the first one, the right times could then count as forgotten.
         request_id_ttl=max(random.choice((20 * 60_000, 24 * 3600_000)), 24 * 3600_000 if workload.has_programs else 0),
     )
-    if not workload.has_short_turns:
-        cluster.limits.short_turns_s = 0.0
+    if not workload.uses_fast_path:
+        cluster.limits.fast_path_s = 0.0
     programs = None
     if workload.has_programs:
         has_right_clocks = not any(fault.kind.startswith("clock") for fault in drawn)
@@ -160,7 +160,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         cluster.invariants.acknowledged,
         len(cluster.invariants.leaders),
         cluster.turns,
-        cluster.short_turns,
+        cluster.fast_iterations,
         run.faults.delivered,
     )
 
@@ -192,7 +192,7 @@ class _Run:
                 in_flight=random.choice((1, 1, 4)),
                 think_s=random.choice((0.02, 0.05, 0.1, 0.2)),
                 keys=random.choice((1, 3)),
-                timeout_s=random.choice((0.15, 0.5)),
+                timeout=random.choice((0.15, 0.5)),
                 # The first client mostly writes, so that something happens.
                 reads=random.choice((0.05, 0.4, 0.95, 0.95) if number else (0.05, 0.05, 0.4)),
                 command=self._workload.command,

@@ -176,7 +176,7 @@ class SimulatedConnection:
         self._process = process
         self._secret = secret
         self._session = ClientSession(
-            peers, secret=secret, timeout_s=_TIMEOUT_S, grace_delay_s=_GRACE_DELAY_S, follows_leader=follows_leader
+            peers, secret=secret, timeout=_TIMEOUT_S, grace_delay_s=_GRACE_DELAY_S, follows_leader=follows_leader
         )
         # The endpoint of the connection, and of those to other peers.
         self._name, self._others = cluster.new_endpoint(process.id), cluster.new_endpoint(process.id)
@@ -193,25 +193,23 @@ class SimulatedConnection:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def submit_update(
-        self, data: bytes | bytearray | memoryview, *, request_id: bytes | None = None, deadline_s: float | None = None
+        self, data: bytes | bytearray | memoryview, *, request_id: bytes | None = None, timeout: float | None = None
     ) -> Future[int]:
-        return self._start(UpdateRequest(self._secret, request_id or new_request_id(), bytes(data)), deadline_s)
+        return self._start(UpdateRequest(self._secret, request_id or new_request_id(), bytes(data)), timeout)
 
-    def submit_read_index(self, *, deadline_s: float | None = None) -> Future[int]:
-        return self._start(ReadIndexRequest(), deadline_s)
+    def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
+        return self._start(ReadIndexRequest(), timeout)
 
-    def submit_message(
-        self, message_type: bytes, *frames: bytes, deadline_s: float | None = None
-    ) -> Future[list[bytes]]:
-        return self._start(MessageRequest(self._secret, message_type, frames), deadline_s)
+    def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
+        return self._start(MessageRequest(self._secret, message_type, frames), timeout)
 
-    def submit_config(self, *, deadline_s: float | None = None) -> Future[ClusterInfo]:
-        return self._start(ClusterInfoRequest(self._secret), deadline_s)
+    def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
+        return self._start(ClusterInfoRequest(self._secret), timeout)
 
-    def _start(self, request: Request, deadline_s: float | None) -> Future[Any]:
+    def _start(self, request: Request, timeout: float | None) -> Future[Any]:
         future: Future[Any] = Future()
         now = self._process.now()
-        request.sink, request.deadline = future, math.inf if deadline_s is None else now + deadline_s
+        request.sink, request.deadline = future, math.inf if timeout is None else now + timeout
         self._session.start(request, now)
         self._step()
         return future

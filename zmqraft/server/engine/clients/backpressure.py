@@ -81,7 +81,7 @@ class UnreadReplies:
         self._made.clear()
         self.made_size = 0
 
-    def has_room(self, identity: bytes) -> bool:
+    def has_capacity(self, identity: bytes) -> bool:
         """Return whether a client may get another reply, of any size."""
         size = self._made.get(identity, 0)
         client = self._clients.get(identity)

@@ -122,17 +122,17 @@ class ConfigUpdates:
         is_acceptable: Callable[[bytes], bool],
         reply: Callable[[bytes, bytes, Sequence[bytes]], None],
         last_applied: Callable[[], int],
-        foreign_members: Callable[[], list[str]],
+        zmq_raft_members: Callable[[], list[str]],
     ) -> None:
         """``find_request`` returns the log index of a request id, or None. ``is_acceptable`` returns whether the time
-        in a new request id is neither too old nor too far in the future. ``foreign_members`` are those that may run
+        in a new request id is neither too old nor too far in the future. ``zmq_raft_members`` are those that may run
         zmq-raft."""
         self._raft = raft
         self._find_request = find_request
         self._is_acceptable = is_acceptable
         self._reply = reply
         self._last_applied = last_applied
-        self._foreign_members = foreign_members
+        self._zmq_raft_members = zmq_raft_members
         self._pending: ConfigChange | None = None
         # The waiting clients by request id, of the pending change or of one that is in the log.
         self._waiting: dict[bytes, _Route] = {}
@@ -154,7 +154,7 @@ class ConfigUpdates:
         self._request(identity, request_id, change, now)
 
     def _check_all_ours(self, what: str) -> None:
-        if foreign := self._foreign_members():
+        if foreign := self._zmq_raft_members():
             raise ChangeRefusedError("Error", f"{' and '.join(foreign)} may run zmq-raft, which does not know {what}")
 
     def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:

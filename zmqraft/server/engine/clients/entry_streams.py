@@ -33,7 +33,7 @@ STREAMS_PER_CONNECTION_MAX = 64
 _PACKED_FACTOR = 4
 #: Once replies with this many bytes are made in a turn, further ones wait for the next turn. Otherwise, a busy machine
 #: could take longer for all of them than the followers wait for a heartbeat.
-TURN_SIZE_MAX = 2 * 1024 * 1024
+ITERATION_SIZE_MAX = 2 * 1024 * 1024
 #: How often streams that wait for their client to read try again, in seconds.
 _RESUME_INTERVAL = 0.01
 
@@ -206,8 +206,8 @@ class EntryStreams:
             self._remove(route)
 
     def _must_wait(self, route: Route, now: float) -> bool:
-        is_long_turn = self._unread.made_size >= TURN_SIZE_MAX
-        if not is_long_turn and self._unread.has_room(route[0]):
+        is_long_turn = self._unread.made_size >= ITERATION_SIZE_MAX
+        if not is_long_turn and self._unread.has_capacity(route[0]):
             return False
         self._waiting[route] = None
         self._resume_at = min(self._resume_at, now if is_long_turn else now + _RESUME_INTERVAL)

@@ -6,7 +6,7 @@ import math
 from collections import Counter, deque
 
 
-class ClientShares:
+class ClientQuotas:
     """The updates or reads that each client has added while the leader was crowded, until they are done.
 
     A leader is hardly ever crowded. Otherwise nothing is counted, so the intake need not know about clients.
@@ -18,7 +18,7 @@ class ClientShares:
         self._counts: Counter[bytes] = Counter()
         self._sizes: Counter[bytes] = Counter()
 
-    def has_room(self, identity: bytes, count_max: int, size_max: float = math.inf) -> bool:
+    def has_capacity(self, identity: bytes, count_max: int, size_max: float = math.inf) -> bool:
         """Return whether a client may add a request, of any size."""
         return self._counts[identity] < count_max and self._sizes[identity] < size_max
 

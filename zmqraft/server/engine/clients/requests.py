@@ -23,7 +23,7 @@ from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue, WaitingUpdates
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
-from zmqraft.server.engine.clients.quotas import ClientShares
+from zmqraft.server.engine.clients.quotas import ClientQuotas
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
@@ -86,7 +86,7 @@ class ClientRequests:
         last_applied: int,
         dropped: Counter[str],
         limits: Limits,
-        foreign_members: Callable[[], list[str]],
+        zmq_raft_members: Callable[[], list[str]],
         report: Callable[[float], tuple[str, int, bool]],
     ) -> None:
         self._raft = raft
@@ -103,16 +103,16 @@ class ClientRequests:
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
         self._streams = EntryStreams(log, settings, self.unread, dropped)
         self._waiting = WaitingUpdates()
-        self._shares = ClientShares()
+        self._shares = ClientQuotas()
         #: Sees every message first and takes the new updates; see `open_intake`.
         self.intake = self._new_intake()
         self.config_updates = ConfigUpdates(
-            raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, foreign_members
+            raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, zmq_raft_members
         )
         # The linearizable reads that wait for a confirmation: (number, commit index when it arrived, identity, message
         # id). The commit index is None if no entry of this term was committed yet.
         self._reads: deque[tuple[int, int | None, bytes, bytes]] = deque()
-        self._read_shares = ClientShares()
+        self._read_shares = ClientQuotas()
         # When the next warning about a refused id may be logged, and the next one about ids that are forgotten early.
         self._explain_at = self._check_window_at = -math.inf
         # The latest times in the ids of the log, while this peer leads: at most one for each turn.
@@ -273,13 +273,13 @@ class ClientRequests:
             return "too many uncommitted updates"
         if not self._is_crowded or identity == NOBODY:
             return None
-        has_room = self._shares.has_room(identity, count_max // _SHARES, UNCOMMITTED_SIZE_MAX // _SHARES)
-        return None if has_room else "too many uncommitted updates of a client"
+        has_capacity = self._shares.has_capacity(identity, count_max // _SHARES, UNCOMMITTED_SIZE_MAX // _SHARES)
+        return None if has_capacity else "too many uncommitted updates of a client"
 
     @property
     def _is_crowded(self) -> bool:
         """Whether so many updates are uncommitted that each client gets only its share of the remaining room."""
-        return len(self._waiting) >= self._limits.crowded_count_min or self._waiting.size >= UNCOMMITTED_SIZE_MAX // 2
+        return len(self._waiting) >= self._limits.overload_count_min or self._waiting.size >= UNCOMMITTED_SIZE_MAX // 2
 
     def open_intake(self) -> None:
         """Let the intake take new updates if this peer leads. Call this before offering it messages."""
@@ -289,7 +289,7 @@ class ClientRequests:
             return
         after_seconds, before_seconds = self._acceptable_times()
         # The intake does not know the shares of clients, so it leaves further updates to `_request_update`.
-        room_count = min(self._limits.uncommitted_count_max, self._limits.crowded_count_min) - len(self._waiting)
+        room_count = min(self._limits.uncommitted_count_max, self._limits.overload_count_min) - len(self._waiting)
         self.intake.open(
             raft.current_term,
             raft.log.last_index + 1,
@@ -412,7 +412,7 @@ class ClientRequests:
         while self._reads:
             _, _, identity, message_id = self._reads.popleft()
             self._refuse_read(identity, message_id)
-        self._read_shares = ClientShares()
+        self._read_shares = ClientQuotas()
         if not self.is_holding:
             self._refuse_all()
 
@@ -451,7 +451,7 @@ class ClientRequests:
             self.refused[_LEADERSHIP_LOST] += len(self._waiting)
         refusal = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
         self._waiting.refuse_all(refusal, self.replies)
-        self._shares = ClientShares()
+        self._shares = ClientQuotas()
 
     def _refuse_all(self) -> None:
         self.config_updates.leadership_lost()
@@ -472,7 +472,7 @@ class ClientRequests:
             self._refuse_read(identity, message_id)
         elif len(self._reads) >= _READS_MAX:
             self._dropped["too many reads"] += 1
-        elif (is_crowded := len(self._reads) >= _READS_MAX // 2) and not self._read_shares.has_room(
+        elif (is_crowded := len(self._reads) >= _READS_MAX // 2) and not self._read_shares.has_capacity(
             identity, _READS_MAX // _SHARES
         ):
             self._dropped["too many reads of a client"] += 1
@@ -483,7 +483,7 @@ class ClientRequests:
             commit_index = raft.commit_index if raft.commits_in_term else None
             self._reads.append((number, commit_index, identity, message_id))
 
-    def answer_reads(self) -> None:
+    def serve_reads(self) -> None:
         """Answer the linearizable reads that are confirmed."""
         reads, raft = self._reads, self._raft
         if not reads or not raft.is_leader or not raft.commits_in_term:
@@ -570,7 +570,7 @@ class ClientRequests:
             _, first, last = self._accept.popleft()
             self._waiting.accepted(max(first, self.last_applied + 1), last, self.replies)
         self.config_updates.tick(now)
-        self.answer_reads()
+        self.serve_reads()
         for reply, entries in self._streams.resume(now):
             self.replies.append(reply, entries)
         self._streams.expire(now)

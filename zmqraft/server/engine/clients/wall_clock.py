@@ -46,6 +46,6 @@ class WallClock:
             return 0.0
         return self._measured - self._believed
 
-    def believe(self) -> None:
+    def accept_jump(self) -> None:
         """Accept the current time of the wall clock."""
         self._believed, self._jumped_at = self._measured, None

@@ -30,9 +30,9 @@ from zmqraft.core.raft import Raft
 from zmqraft.protocol import encode_json
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchingUp
+from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
-from zmqraft.server.engine.peers.polling import RECENT, AdmissionRecord, Report, Survey
+from zmqraft.server.engine.peers.polling import RECENT, AdmissionRecord, Poller, Report
 
 __all__ = ["Admission", "Grant", "load_record"]
 
@@ -84,15 +84,15 @@ class Admission:
         raft: Raft,
         settings: Settings,
         identities: Identities,
-        survey: Survey,
-        catching_up: CatchingUp,
+        survey: Poller,
+        catching_up: CatchUp,
         record: AdmissionRecord,
         now: float,
     ) -> None:
         self._raft = raft
         self._identities = identities
-        self._survey = survey
-        self._catching_up = catching_up
+        self._poller = survey
+        self._catch_up = catching_up
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
         # The incarnations of the listed peers, and the round after which each must report the same again.
@@ -119,7 +119,7 @@ class Admission:
     def urls(self) -> dict[str, str]:
         """The peers to poll, by id: the listed ones, and the members that those with data name."""
         urls: dict[str, str] = {}
-        for report in sorted(self._survey.reports.values(), key=lambda report: report.term):
+        for report in sorted(self._poller.reports.values(), key=lambda report: report.term):
             if report.term:
                 urls |= report.configuration.urls
         return urls | self._listed.urls
@@ -127,7 +127,7 @@ class Admission:
     @property
     def leader_id(self) -> str | None:
         """The peer with the highest term among those that claim to lead."""
-        leaders = [(report.term, peer_id) for peer_id, report in self._survey.reports.items() if report.is_leader]
+        leaders = [(report.term, peer_id) for peer_id, report in self._poller.reports.items() if report.is_leader]
         return max(leaders)[1] if leaders else None
 
     def decide(self, now: float) -> Grant | None:
@@ -141,7 +141,7 @@ class Admission:
 
     def _choose_cluster(self) -> None:
         """Stay with the cluster of the first leader that responds, in case the list mixes up two."""
-        identities, reports = self._identities, self._survey.reports
+        identities, reports = self._identities, self._poller.reports
         bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
         identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
         for peer_id, cluster_id in bound.items():
@@ -159,18 +159,18 @@ class Admission:
 
     def _as_founder(self) -> Grant | None:
         """Admit this peer if another one has bootstrapped with this very directory. The first leader may need it."""
-        for report in self._survey.reports.values():
+        for report in self._poller.reports.values():
             founders = report.record.founders
             if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():
                 return Grant(report.term, self._listed, founders)
         return None
 
     def _by_bootstrap(self, now: float) -> Grant | None:
-        reports = self._survey.reports
+        reports = self._poller.reports
         if self._state != "bootstrapping" or self._disagreeing():
             return None
         if now < self._override_until:
-            reports = self._survey.recent(now)
+            reports = self._poller.recent(now)
         elif self._others(self._listed, but=reports):
             return None
         founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
@@ -178,15 +178,15 @@ class Admission:
         if founders != self._founders:
             # Between two of these reports, the others may have founded the cluster, and one may have lost its disk
             # again. So each must still be empty now that all incarnations are known to exist.
-            self._founders, self._founders_round = founders, self._survey.round
-            self._survey.hurry()
+            self._founders, self._founders_round = founders, self._poller.round
+            self._poller.hurry()
         if any(report.round <= self._founders_round for report in reports.values()):
             return None
         return Grant(max((report.term for report in reports.values()), default=0), self._listed, founders)
 
     def override(self, now: float) -> str | None:
         """Bootstrap without the listed peers that do not respond. Return the reason if that is refused."""
-        own_id, recent = self._raft.id, self._survey.recent(now)
+        own_id, recent = self._raft.id, self._poller.recent(now)
         if self._raft.is_admitted:
             return f"{own_id} already belongs to a cluster"
         if self._state != "bootstrapping" or self._disagreeing():
@@ -203,7 +203,7 @@ class Admission:
         """Return the peers whose list differs from this one's."""
         own = _addresses(self._listed)
         return sorted(
-            peer_id for peer_id, each in self._survey.reports.items() if _addresses(each.configuration) != own
+            peer_id for peer_id, each in self._poller.reports.items() if _addresses(each.configuration) != own
         )
 
     # --- recovery and joining -----------------------------------------------------------------------------------------
@@ -211,21 +211,21 @@ class Admission:
     def _by_copy(self) -> Grant | None:
         raft = self._raft
         if (leader_id := self.leader_id) is not None:
-            leader = self._survey.reports[leader_id]
+            leader = self._poller.reports[leader_id]
             if (self._target is None or self._target.term < leader.term) and not self._unconfirmed(leader):
                 self._target = leader
         target = self._target
         # An entry of a later term means that another leader may have replaced the end of the target's log.
         if target is None or raft.commit_index < target.last_index or raft.log.last_term > target.term:
             return None
-        if self._catching_up.matched_term < target.term:
+        if self._catch_up.matched_term < target.term:
             return None
         return Grant(target.term, target.configuration, {})
 
     def _unconfirmed(self, leader: Report) -> list[str]:
         """Return the members that have yet to confirm that there is no later term than the leader's."""
         members = leader.configuration
-        confirmed = {peer_id: each for peer_id, each in self._survey.reports.items() if each.term <= leader.term}
+        confirmed = {peer_id: each for peer_id, each in self._poller.reports.items() if each.term <= leader.term}
         if self._raft.id in members:
             return self._others(members, but=confirmed)
         witnesses = {peer_id for peer_id, each in confirmed.items() if each.record.is_admitted}
@@ -239,7 +239,7 @@ class Admission:
     @property
     def _members(self) -> ClusterConfiguration | None:
         """The newest known configuration of an existing cluster. None if no peer is known to have data."""
-        reports = [report for report in self._survey.reports.values() if report.last_index]
+        reports = [report for report in self._poller.reports.values() if report.last_index]
         if not reports:
             return self._raft.configuration if self._raft.log.last_index else None
         return max(reports, key=lambda each: (each.record.is_admitted, each.term, each.last_index)).configuration
@@ -253,7 +253,7 @@ class Admission:
 
     def status(self, now: float) -> dict[str, Any]:
         """Describe what a peer that is not admitted waits for; see docs/monitoring.md, "Status"."""
-        state, recent = self._state, self._survey.recent(now)
+        state, recent = self._state, self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
         silent = self._others(self._members or self._listed, but=recent)
         if state == "bootstrapping" and (awaited := self._disagreeing()):
@@ -267,7 +267,7 @@ class Admission:
         elif leader is None:
             awaited = silent
             reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
-        elif self._catching_up.matched_term < leader.term == self._catching_up.diverged_term:
+        elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
             awaited, reason = [], DIVERGED
         elif awaited := self._unconfirmed(leader):
             reason = f"waiting for {', '.join(awaited)} to confirm the current term"

@@ -75,7 +75,7 @@ class CatchUpProgress:
         return what if self.percent is None else f"{what} ({self.percent} %)"
 
 
-class CatchingUp:
+class CatchUp:
     """Reads the log for one peer. Times are in seconds."""
 
     def __init__(
@@ -86,7 +86,7 @@ class CatchingUp:
         identities: Identities,
         install: Callable[[SnapshotBase], None],
     ) -> None:
-        """``incoming`` and ``install`` are the same as in `PeerRequests`."""
+        """``incoming`` and ``install`` are the same as in `InboundRpcs`."""
         self._raft = raft
         self._settings = settings
         self._identities = identities
@@ -194,8 +194,8 @@ class CatchingUp:
         self._flow = EntriesFlow(self._raft.commit_index, snapshot_offset=offset or None)
 
     def _request(self, position: Position) -> list[bytes]:
-        is_ours = bool(self._identities.is_ours(self._asked))
-        return [self._message_id, *encode_position(self._settings.secret, position, is_ours=is_ours)]
+        is_zmqraft = bool(self._identities.is_zmqraft(self._asked))
+        return [self._message_id, *encode_position(self._settings.secret, position, is_zmqraft=is_zmqraft)]
 
     def _questions(self) -> list[list[bytes]]:
         """Ask where the log ends, which peers there are, and, if needed, which request ids are below the snapshot.

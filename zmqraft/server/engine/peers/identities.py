@@ -63,7 +63,7 @@ class _Peer:
     """What is known about the process that runs as another peer."""
 
     #: Whether it runs zmqraft. None until it was heard.
-    is_ours: bool | None = None
+    is_zmqraft: bool | None = None
     run_id: bytes = b""
     previous_run_id: bytes = b""
     #: Whether there is a new process that has not responded to a request yet.
@@ -139,7 +139,7 @@ class Identities:
         if len(peer_id) + len(run_id or b"") > _NAMES_SIZE_MAX:
             return
         peer = self._peer(peer_id)
-        peer.is_ours = run_id is not None
+        peer.is_zmqraft = run_id is not None
         if run_id:
             self._heard_run(peer_id, peer, run_id, is_answer=is_answer)
 
@@ -175,10 +175,10 @@ class Identities:
         """The peers of which two processes have been running at the same time."""
         return [peer_id for peer_id, peer in self._peers.items() if peer.is_copy_reported]
 
-    def is_ours(self, peer_id: str) -> bool | None:
+    def is_zmqraft(self, peer_id: str) -> bool | None:
         """Return whether a peer ran zmqraft when it was last heard, or None if it was not heard yet."""
         peer = self._peers.get(peer_id)
-        return None if peer is None else peer.is_ours
+        return None if peer is None else peer.is_zmqraft
 
     def is_new_run(self, peer_id: str) -> bool:
         """Return whether a peer seems to have a new process, or a second one. Its answer to a question tells which."""

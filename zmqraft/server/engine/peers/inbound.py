@@ -21,14 +21,14 @@ from zmqraft.server.engine.peers.fragments import IncomingFragments
 from zmqraft.server.engine.peers.identities import Identities, cluster_of, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 
-__all__ = ["PeerRequests", "configurations_of", "unpacked"]
+__all__ = ["InboundRpcs", "configurations_of", "unpacked"]
 
 _TYPES = (
     constants.REQUEST_VOTE,
     constants.APPEND_ENTRIES,
     constants.PACKED_APPEND,
     constants.INSTALL_SNAPSHOT,
-    constants.OWN_INSTALL_SNAPSHOT,
+    constants.EXTENDED_INSTALL_SNAPSHOT,
     constants.COMMIT_NOTICE,
     constants.TRANSFER_NOTICE,
     constants.PING,
@@ -37,7 +37,7 @@ _TYPES = (
 )
 #: Questions to a peer, instead of requests from a leader or candidate, have longer message ids.
 MESSAGE_ID_SIZE_MAX = 3
-_LOG_TYPES = (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.OWN_INSTALL_SNAPSHOT)
+_LOG_TYPES = (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT)
 _REASON_SIZE_MAX = 500
 
 
@@ -64,7 +64,7 @@ def unpacked(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
     return [constants.APPEND_ENTRIES, *frames[1:7]], unpack(0, table, data)
 
 
-class PeerRequests:
+class InboundRpcs:
     """Handles the requests of all other peers."""
 
     def __init__(

@@ -31,7 +31,7 @@ from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.remote_peer import Message, RemotePeer
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 
-__all__ = ["LinkAction", "PeerCalls"]
+__all__ = ["LinkAction", "OutboundRpcs"]
 
 #: The ids of the messages that `RemotePeer` does not track. Those of its requests are shorter.
 _CAPABILITIES_ID = b"\xff\xff\xff\xff"
@@ -71,7 +71,7 @@ class LinkAction(NamedTuple):
     keep: bool = False
 
 
-class PeerCalls:
+class OutboundRpcs:
     """The requesting side towards all other peers. Times are in seconds."""
 
     def __init__(
@@ -104,8 +104,8 @@ class PeerCalls:
         self._forwarded: deque[tuple[bytes, bytes]] = deque()
         # The last append, since followers mostly get the same: what was asked for, and the result of `_encode_append`.
         self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = (None, [], EntryBatch.empty(1), None)
-        #: Whether a peer did not answer in time since the last call of `next_question`, so it may have to be asked.
-        self.has_repeated = False
+        #: Whether a peer did not answer in time since the last call of `next_probe_at`, so it may have to be asked.
+        self.has_retried = False
         # When to ask for the configuration.
         self._ask_config_at = -math.inf
         # The members that another peer has named, and until when they count.
@@ -118,17 +118,17 @@ class PeerCalls:
             settings.append_entries_rpc_timeout_max / 1000,
         )
 
-    def has_way_out(self, now: float) -> bool:
+    def can_send(self, now: float) -> bool:
         """Return whether new entries could be sent now: there is room for a request, or there is no other peer."""
         for peer in self.peers.values():
-            if peer.has_room or now >= peer.deadline:
+            if peer.has_capacity or now >= peer.deadline:
                 return True
         return not self.peers
 
-    def is_ours(self, peer_id: str) -> bool:
+    def is_zmqraft(self, peer_id: str) -> bool:
         """Return whether a peer is known to understand our own messages."""
         peer = self.peers.get(peer_id)
-        return peer is not None and peer.is_ours
+        return peer is not None and peer.is_zmqraft
 
     @property
     def knows_all(self) -> bool:
@@ -182,7 +182,7 @@ class PeerCalls:
     def link_lost(self, peer_id: str, now: float) -> None:
         """Note that the connection to a peer has ended. Another process may be behind the next one."""
         if (peer := self.peers.get(peer_id)) is not None:
-            peer.doubt()
+            peer.forget_capabilities()
             peer.lost(now)
             peer.silent_since = math.inf
 
@@ -223,7 +223,7 @@ class PeerCalls:
             if message_id == _CONFIG_ID:
                 self._learn_configuration(peer_id, values, now)
                 return True
-            if peer is None or not (count := peer.answered_by(message_id)):
+            if peer is None or not (count := peer.acknowledged_by(message_id)):
                 self._drop("late reply", None)
             elif peer.snapshot is not None:
                 self._receive_snapshot_reply(peer, peer.snapshot, count, values, now)
@@ -264,7 +264,7 @@ class PeerCalls:
         term, success, conflict_index, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
         reply = AppendReply(self._checked_term(term), success, conflict_index)
         peer.close_requests(count, now)
-        has_news = self._raft.step_append_reply(peer.id, reply, now, count=count, takes_notices=peer.is_ours)
+        has_news = self._raft.step_append_reply(peer.id, reply, now, count=count, takes_notices=peer.is_zmqraft)
         if not success or term < self._raft.current_term:
             peer.give_up()
         return has_news
@@ -286,7 +286,7 @@ class PeerCalls:
         term = self._checked_term(term)
         peer.close_requests(count, now)
         is_complete = snapshot.answered(count, offset)
-        if not snapshot.is_under_way:
+        if not snapshot.is_in_flight:
             peer.give_up()
         if is_complete:
             peer.snapshot = None
@@ -295,10 +295,10 @@ class PeerCalls:
     def _learn_capabilities(self, peer: RemotePeer, frames: Sequence[bytes]) -> None:
         append_size_max, _, run_id = Protocols.CAPABILITIES.decode_response(frames)
         self._identities.heard(peer.id, run_id, is_answer=True)
-        if peer.snapshot is not None and not peer.snapshot.is_own:
+        if peer.snapshot is not None and not peer.snapshot.is_extended:
             # Our own peers do not take a snapshot without request ids from each other.
             peer = self._start_anew(peer, reconnects=False)
-        size_max = max(constants.OWN_APPEND_SIZE_MAX, self._settings.peer_msg_data_size)
+        size_max = max(constants.PACKED_APPEND_SIZE_MAX, self._settings.peer_msg_data_size)
         peer.append_size_max = max(self._settings.peer_msg_data_size, min(append_size_max, size_max))
 
     def _learn_configuration(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
@@ -353,7 +353,7 @@ class PeerCalls:
         actions.append(LinkAction(peer.id, peer.request(frames, None, self._appends_resend[True], now), keep=True))
         self._sent_to.add(peer.id)
 
-    def begin_turn(self, now: float) -> list[LinkAction]:
+    def begin_iteration(self, now: float) -> list[LinkAction]:
         """Begin a turn, and return its first actions."""
         actions = [LinkAction(peer_id, None) for peer_id in self._resets]
         self._resets = []
@@ -379,7 +379,7 @@ class PeerCalls:
             starts, action = peer.is_lost or not peer.outstanding, None
             if is_late:
                 action = self._overdue(peer, now, unwritten)
-            elif peer.has_room and not (entries_only and self._has_all_entries(peer)):
+            elif peer.has_capacity and not (entries_only and self._has_all_entries(peer)):
                 action = self._message_to(peer, now, unwritten)
             if action is not None:
                 if starts and self._may_ask(peer, now):
@@ -402,7 +402,7 @@ class PeerCalls:
         peer.silent_since = min(peer.silent_since, now)
         if now < peer.silent_since + _SILENCE_TIMEOUT:
             return False
-        return not self._raft.is_leader or bool(self._identities.is_ours(peer.id))
+        return not self._raft.is_leader or bool(self._identities.is_zmqraft(peer.id))
 
     def send_new(self, actions: list[LinkAction], entries: EntryBatch, now: float) -> bool:
         """Add requests with a leader's new entries, for those followers that have room for them now.
@@ -414,7 +414,7 @@ class PeerCalls:
             progress = peer.progress
             if now >= peer.deadline or peer.append_size_max is None or peer.snapshot is not None or progress is None:
                 return False
-            if peer.has_room:
+            if peer.has_capacity:
                 is_next = progress.next == entries.first_index and progress.state is ProgressState.REPLICATE
                 if not is_next or not peer.fits(entries.size, now) or entries.size > peer.append_size_max:
                     return False
@@ -440,17 +440,17 @@ class PeerCalls:
     def _overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         """Return a ping or a retry for a peer that has not responded in time."""
         raft, is_lost = self._raft, peer.is_lost
-        self.has_repeated = True
+        self.has_retried = True
         if peer.is_recovering:
             peer.snapshot = None
             peer.give_up()
             raft.probe_at_end(peer.id)
             return self._message_to(peer, now, unwritten)
-        if raft.is_leader and peer.is_ours and not is_lost:
+        if raft.is_leader and peer.is_zmqraft and not is_lost:
             peer.deadline = now + self._ping_interval
             ping = self._encode(Protocols.PING, raft.id, raft.current_term, peer.token)
             return LinkAction(peer.id, ([_PING_ID, *ping], None))
-        if not peer.is_ours:
+        if not peer.is_zmqraft:
             peer.ask_soon(now)
         if peer.snapshot is not None:
             peer.snapshot.repeats += 1
@@ -488,9 +488,9 @@ class PeerCalls:
             question = [_CONFIG_ID, *self._encode(Protocols.REQUEST_CONFIG)]
             actions.append(LinkAction(peer_id, (question, None), keep=self._raft.role is Role.CANDIDATE))
 
-    def next_question(self) -> float:
-        """Return when `ask` may have something to do. Only what a peer says can change it, or `has_repeated`."""
-        self.has_repeated = False
+    def next_probe_at(self) -> float:
+        """Return when `ask` may have something to do. Only what a peer says can change it, or `has_retried`."""
+        self.has_retried = False
         return min([peer.ask_at for peer in self.peers.values() if self._wants_to_ask(peer)], default=math.inf)
 
     def _may_ask(self, peer: RemotePeer, now: float) -> bool:
@@ -501,9 +501,9 @@ class PeerCalls:
         return now >= peer.ask_at and self._wants_to_ask(peer)
 
     def _wants_to_ask(self, peer: RemotePeer) -> bool:
-        is_unknown = self.must_know_all and not self._identities.is_ours(peer.id)
+        is_unknown = self.must_know_all and not self._identities.is_zmqraft(peer.id)
         is_unknown = is_unknown or self._identities.is_new_run(peer.id)
-        return is_unknown or (self._raft.is_leader and not peer.is_ours)
+        return is_unknown or (self._raft.is_leader and not peer.is_zmqraft)
 
     def _ask_capabilities(self, peer: RemotePeer, now: float, *, keep: bool = False) -> LinkAction:
         peer.asked(now)
@@ -511,7 +511,7 @@ class PeerCalls:
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *question], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
-        message = self._raft.message_to(peer.id, now, takes_notices=peer.is_ours)
+        message = self._raft.message_to(peer.id, now, takes_notices=peer.is_zmqraft)
         if isinstance(message, SendAppend):
             key = (message, self._size_for(peer))
             if self._append[0] != key:
@@ -603,7 +603,7 @@ class PeerCalls:
         The first one waits until the peer has said whether it is ours, or has had enough time for that.
         """
         if peer.snapshot is None:
-            if not peer.is_ours and now < peer.snapshot_at:
+            if not peer.is_zmqraft and now < peer.snapshot_at:
                 if peer.snapshot_at < math.inf:
                     return None
                 peer.snapshot_at = now + _CAPABILITIES_PATIENCE
@@ -611,7 +611,7 @@ class PeerCalls:
             peer.snapshot_at = math.inf
             peer.snapshot = OutgoingSnapshot(
                 self._log.snapshot,
-                is_own=peer.is_ours,
+                is_extended=peer.is_zmqraft,
                 requests_forgotten_until=self._log.requests_forgotten_until,
             )
         if not peer.snapshot.has_more:

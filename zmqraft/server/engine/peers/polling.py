@@ -17,7 +17,7 @@ from zmqraft.errors import RemoteProtocolError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.engine.peers.outbound import LinkAction
 
-__all__ = ["AdmissionRecord", "Report", "Survey"]
+__all__ = ["AdmissionRecord", "Poller", "Report"]
 
 #: The pause between two rounds starts at the minimum and grows to the maximum, in seconds.
 _INTERVAL_MIN = 0.05
@@ -94,7 +94,7 @@ class Report:
     is_caught_up: bool
 
 
-class Survey:
+class Poller:
     """Polls in rounds, and keeps the latest report of each peer. Times are in seconds."""
 
     def __init__(self, peer_id: str, secret: bytes) -> None:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
-from zmqraft.constants import OWN_APPEND_SIZE_MAX, PEER_MESSAGE_ID_MAX
+from zmqraft.constants import PACKED_APPEND_SIZE_MAX, PEER_MESSAGE_ID_MAX
 from zmqraft.core.progress import Progress
 from zmqraft.protocol import EntryBatch, encode_uint
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
@@ -83,9 +83,9 @@ class RemotePeer:
         self.round_trip: float | None = None
         #: When to measure that again.
         self.measure_at = -math.inf
-        self.doubt()
+        self.forget_capabilities()
 
-    def doubt(self) -> None:
+    def forget_capabilities(self) -> None:
         """Forget whether the peer is ours, because another program may answer next under the same id."""
         #: How many bytes of entries one of our own peers takes in one message. None if it is not known to be ours.
         self.append_size_max: int | None = None
@@ -105,19 +105,19 @@ class RemotePeer:
         self._ask_delay = min(2 * self._ask_delay, _ASK_DELAY_MAX)
 
     @property
-    def is_ours(self) -> bool:
+    def is_zmqraft(self) -> bool:
         """Whether the peer is known to understand our own messages."""
         return self.append_size_max is not None
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another request may be sent before the outstanding ones are answered."""
         outstanding = len(self.outstanding)
         if not outstanding:
             return True
         if outstanding >= _OWN_WINDOW or self.fragments is not None:
             return False
-        return self.is_ours and (self.snapshot is None or self.snapshot.is_own)
+        return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
     def fits(self, size: int, now: float) -> bool:
         """Return whether the link is known to carry so many bytes between two heartbeats."""
@@ -184,14 +184,14 @@ class RemotePeer:
         if 2 * size > self.append_size:
             seconds = now - max(sent_at + self._latency, self._answered_at)
             if seconds < _TRANSFER_TIME / 2:
-                self.append_size = min(2 * self.append_size, OWN_APPEND_SIZE_MAX)
+                self.append_size = min(2 * self.append_size, PACKED_APPEND_SIZE_MAX)
             elif seconds > _TRANSFER_TIME and self.append_size > size_min:
                 self.append_size //= 2
         if size >= self._size_min or 2 * size > self.append_size:
             self._loaded_at = now
         self._answered_at = now
 
-    def answered_by(self, message_id: bytes) -> int:
+    def acknowledged_by(self, message_id: bytes) -> int:
         """Return how many outstanding requests, from the oldest on, a reply with this id answers; 0 if none."""
         for number, (message, *_) in enumerate(self.outstanding, 1):
             if message[0][0] == message_id:

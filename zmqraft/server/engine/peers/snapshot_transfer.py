@@ -42,16 +42,18 @@ def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, byt
 class OutgoingSnapshot:
     """One snapshot that is being sent to one peer. Its chunks arrive in order or not at all."""
 
-    def __init__(self, snapshot: SnapshotBase, *, is_own: bool, requests_forgotten_until: int = 0) -> None:
-        """``is_own`` means that the peer is known to be ours. Such a peer learns that the request ids up to
+    def __init__(self, snapshot: SnapshotBase, *, is_extended: bool, requests_forgotten_until: int = 0) -> None:
+        """``is_extended`` means that the peer is known to be ours. Such a peer learns that the request ids up to
         ``requests_forgotten_until`` may be forgotten, if the snapshot does not say so itself. Raises StorageError if
         the context cannot be read."""
         self._snapshot = snapshot
         #: Whether it is sent in OwnInstallSnapshot messages.
-        self.is_own = is_own
+        self.is_extended = is_extended
         context = snapshot.context
         forgotten_until = max(context.requests_forgotten_until, requests_forgotten_until)
-        self._context = encode_context(replace(context, requests_forgotten_until=forgotten_until)) if is_own else b""
+        self._context = (
+            encode_context(replace(context, requests_forgotten_until=forgotten_until)) if is_extended else b""
+        )
         # Four offsets: up to where the peer has acknowledged the data, where the next chunk begins, up to where data
         # was ever sent, and where each outstanding chunk ends.
         self._acknowledged = 0
@@ -69,7 +71,7 @@ class OutgoingSnapshot:
         return self._snapshot.index
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_flight(self) -> bool:
         """Whether a chunk is outstanding."""
         return len(self._ends) > 0
 
@@ -97,8 +99,8 @@ class OutgoingSnapshot:
         self._next += len(chunk)
         self._sent = max(self._sent, self._next)
         self._ends.append(self._next)
-        protocol = Protocols.OWN_INSTALL_SNAPSHOT if self.is_own else Protocols.INSTALL_SNAPSHOT
-        own = (len(self._context), sorted(removed)) if self.is_own else ()
+        protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if self.is_extended else Protocols.INSTALL_SNAPSHOT
+        own = (len(self._context), sorted(removed)) if self.is_extended else ()
         return protocol.encode_request(
             protocol.message_type,
             secret,
@@ -147,10 +149,10 @@ class OutgoingSnapshot:
         elif offset < end:
             # The chunks after this one are refused as well.
             self._go_to(offset)
-        elif self.is_own and offset >= self._size:
+        elif self.is_extended and offset >= self._size:
             self._ends.clear()
             return True
-        elif not (self.is_own and offset <= self._sent):
+        elif not (self.is_extended and offset <= self._sent):
             self._go_to(0)
             self._is_unknown = True
         elif offset > self._next:
@@ -194,9 +196,11 @@ class Chunk:
 
         Raises RemoteProtocolError if it does not decode, or if its numbers contradict each other.
         """
-        is_own = frames[0] == constants.OWN_INSTALL_SNAPSHOT
+        is_extended = frames[0] == constants.EXTENDED_INSTALL_SNAPSHOT
         chunk = cls(
-            *(Protocols.OWN_INSTALL_SNAPSHOT if is_own else Protocols.INSTALL_SNAPSHOT).decode_request(frames)[2:]
+            *(Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT).decode_request(
+                frames
+            )[2:]
         )
         if not (chunk.index >= 1 and 1 <= chunk.index_term <= chunk.term):
             raise RemoteProtocolError(
