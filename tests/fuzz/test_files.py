@@ -17,7 +17,7 @@ from support.golden import COMPAT
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, StatePersistence
-from zmqraft.storage.recovery.data_files import data_files, facts_of
+from zmqraft.storage.recovery.data_files import data_files, inspect_file
 from zmqraft.storage.recovery.verification import verify
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
@@ -168,7 +168,7 @@ def test_the_tools_for_files(seed: int, fuzz_seconds: float | None) -> None:
         disk = disk_of(value)
         tried(lambda: verify("/data", fs=disk))
         for file in tried(lambda: list(data_files(disk, "/data"))) or []:  # type: ignore[attr-defined]
-            tried(lambda file=file: facts_of(disk, file))
+            tried(lambda file=file: inspect_file(disk, file))
 
     assert fuzz_some(seed, fuzz_seconds, draw, check, 100 if fuzz_seconds is None else None)
 

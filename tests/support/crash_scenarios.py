@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from support.crashes import Scenario
-from support.logs import ToldOfLog, batch_of, make_entry, read_all, request_id_at
+from support.logs import LogOracle, batch_of, make_entry, read_all, request_id_at
 from zmqraft.api import SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import CorruptionError
@@ -11,7 +11,7 @@ from zmqraft.protocol import EntryType, LogEntry, encode_json
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
-from zmqraft.storage.recovery.repair import find_damage, mend
+from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
 __all__ = [
@@ -19,10 +19,10 @@ __all__ = [
     "change_scenario",
     "finish_scenario",
     "install_scenario",
-    "mending_scenario",
     "open_log",
     "open_repaired",
     "open_state",
+    "repair_scenario",
     "snapshot_data",
 ]
 
@@ -44,7 +44,7 @@ def snapshot_data(index: int) -> bytes:
 # --- a leader's snapshot ----------------------------------------------------------------------------------------------
 
 
-class ToldOfInstall(ToldOfLog):
+class InstallOracle(LogOracle):
     """Also records snapshots. ``durable`` has the entries above the current snapshot."""
 
     def __init__(self) -> None:
@@ -82,14 +82,14 @@ def install_scenario(index: int, term: int) -> Scenario:
     """Install a leader's snapshot over 20 durable entries of term 1 and 3 that are not durable."""
     gives_way = (index, term) != (12, 1)
 
-    def prepare(fs: SimulatedDisk, told: ToldOfInstall) -> None:
+    def prepare(fs: SimulatedDisk, told: InstallOracle) -> None:
         log = open_log(fs, 8)
         told.append(log, 20, 1, 10)
         told.sync(log)
         told.before = told.durable
         log.close()
 
-    def run(fs: FileSystem, told: ToldOfInstall) -> None:
+    def run(fs: FileSystem, told: InstallOracle) -> None:
         log = open_log(fs, 8)
         told.append(log, 3, 1, 10)
         told.snapshots.add(index)
@@ -103,7 +103,7 @@ def install_scenario(index: int, term: int) -> Scenario:
         told.sync(log)
         log.close()
 
-    def check(disk: SimulatedDisk, told: ToldOfInstall) -> None:
+    def check(disk: SimulatedDisk, told: InstallOracle) -> None:
         log = open_log(disk, 8, must_exist=True)
         assert disk.kind("/data/log.replaced") is None
         told.is_right(log)
@@ -123,29 +123,29 @@ def install_scenario(index: int, term: int) -> Scenario:
         again.close()
         log.close()
 
-    return prepare, run, ToldOfInstall, check
+    return prepare, run, InstallOracle, check
 
 
 def finish_scenario() -> Scenario:
     """Open a log below its snapshot, which a crash has left before the log was replaced."""
 
-    def prepare(fs: SimulatedDisk, told: ToldOfLog) -> None:
+    def prepare(fs: SimulatedDisk, told: LogOracle) -> None:
         log = open_log(fs, 4)
         told.append(log, 9, 1)
         told.sync(log)
         log.close()
         SnapshotFile.create("/data/snap", 100, 4, [b"state"], fs=fs).close()
 
-    def run(fs: FileSystem, told: ToldOfLog) -> None:
+    def run(fs: FileSystem, told: LogOracle) -> None:
         open_log(fs, 4).close()
 
-    def check(disk: SimulatedDisk, told: ToldOfLog) -> None:
+    def check(disk: SimulatedDisk, told: LogOracle) -> None:
         log = open_log(disk, 4, must_exist=True)
         assert log.snapshot.read(0, 100) == b"state"
         assert (log.first_index, log.last_index, log.last_term) == (101, 100, 4)
         log.close()
 
-    return prepare, run, ToldOfLog, check
+    return prepare, run, LogOracle, check
 
 
 # --- damaged entries that are put back --------------------------------------------------------------------------------
@@ -160,18 +160,18 @@ def open_repaired(
         try:
             return open_log(fs, capacity)
         except CorruptionError as error:
-            damage = find_damage(error, fs=fs)
+            damage = find_corrupt_entries(error, fs=fs)
             if damage is None:
                 raise
             assert (damage.first, damage.last) not in runs
             runs.append((damage.first, damage.last))
-            mend(damage.path, batch_of(*entries[damage.first - 1 : damage.last]), fs=fs)
+            repair_entries(damage.path, batch_of(*entries[damage.first - 1 : damage.last]), fs=fs)
 
 
-def mending_scenario(*, closed: bool) -> Scenario:
+def repair_scenario(*, closed: bool) -> Scenario:
     """Repair three adjacent entries, a single entry and an offset."""
 
-    def prepare(fs: SimulatedDisk, told: ToldOfLog) -> None:
+    def prepare(fs: SimulatedDisk, told: LogOracle) -> None:
         log = open_log(fs, 64)
         for _ in range(3):
             told.append(log, 10, 1, 60)
@@ -187,15 +187,15 @@ def mending_scenario(*, closed: bool) -> Scenario:
         fs.fdatasync(handle)
         file.close()
 
-    def run(fs: FileSystem, told: ToldOfLog) -> None:
+    def run(fs: FileSystem, told: LogOracle) -> None:
         open_repaired(fs, told.durable, 64).close()
 
-    def check(disk: SimulatedDisk, told: ToldOfLog) -> None:
+    def check(disk: SimulatedDisk, told: LogOracle) -> None:
         log = open_repaired(disk, told.durable, 64)
         assert read_all(log, 100_000) == told.durable
         log.close()
 
-    return prepare, run, ToldOfLog, check
+    return prepare, run, LogOracle, check
 
 
 # --- a change of the configuration ------------------------------------------------------------------------------------
@@ -205,7 +205,7 @@ SETTINGS = Settings(
 )
 
 
-class ToldOfChange:
+class ConfigurationOracle:
     """The configurations that the log may contain. There is only one if that is known to be durable."""
 
     def __init__(self) -> None:
@@ -221,13 +221,13 @@ def change_scenario() -> Scenario:
     new = ClusterConfiguration.from_value(PEERS[:3])
     other = ClusterConfiguration.from_value({"old": PEERS[:3], "new": PEERS[:2]})
 
-    def prepare(fs: SimulatedDisk, told: ToldOfChange) -> None:
+    def prepare(fs: SimulatedDisk, told: ConfigurationOracle) -> None:
         open_log(fs, 8).close()
         state = open_state(fs, 400)
         state.update_peers(SETTINGS.peer_urls, None, None)
         state.close()
 
-    def run(fs: FileSystem, told: ToldOfChange) -> None:
+    def run(fs: FileSystem, told: ConfigurationOracle) -> None:
         log, state = open_log(fs, 8), open_state(fs, 400)
 
         def append(index: int, term: int, configuration: ClusterConfiguration) -> None:
@@ -254,7 +254,7 @@ def change_scenario() -> Scenario:
         log.close()
         state.close()
 
-    def check(disk: SimulatedDisk, told: ToldOfChange) -> None:
+    def check(disk: SimulatedDisk, told: ConfigurationOracle) -> None:
         log, state = open_log(disk, 8), open_state(disk, 400)
         found = recover_configurations(SETTINGS, log, state)
         assert found.current in told.configurations
@@ -262,4 +262,4 @@ def change_scenario() -> Scenario:
         state.close()
         log.close()
 
-    return prepare, run, ToldOfChange, check
+    return prepare, run, ConfigurationOracle, check

@@ -10,7 +10,7 @@ from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.testing.entries import batch_of, forget_requests, make_entry, random_entry, read_all, request_id_at
 
 __all__ = [
-    "ToldOfLog",
+    "LogOracle",
     "batch_of",
     "entries",
     "forget_requests",
@@ -25,14 +25,14 @@ def entries(first: int, last: int, term: int = 1, data: bytes = b"data") -> list
     return [make_entry(index, term, data) for index in range(first, last + 1)]
 
 
-class ToldOfLog:
+class LogOracle:
     """Record which entries a log has promised to be durable, and every entry ever written at each index."""
 
     def __init__(self) -> None:
         self.durable: list[LogEntry] = []
         self.written: dict[int, list[LogEntry]] = {}
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> ToldOfLog:
+    def __deepcopy__(self, memo: dict[int, Any]) -> LogOracle:
         # Entries never change, and copying them would take most of the time of the crash tests.
         other = copy(self)
         vars(other).update({name: copy(value) for name, value in vars(self).items()})

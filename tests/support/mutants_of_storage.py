@@ -80,7 +80,7 @@ STORAGE = (
         "an incomplete newest file prevents the start",
         "W17",
         changed(log_opening, "_open_files", "if position != len(files) - 1:", "if True:"),
-        (f"{_OPENING}::test_a_newest_file_cut_off_in_its_header", {"last": 7}),
+        (f"{_OPENING}::test_removes_newest_file_with_truncated_header", {"last": 7}),
     ),
     Mutant.of(
         "an interrupted installation of a snapshot is not finished",
@@ -91,19 +91,19 @@ STORAGE = (
             "if last_index < snapshot.index or _conflicts(contents, snapshot):",
             "if False:",
         ),
-        (f"{_OPENING}::test_an_interrupted_installation_is_finished", {"index": 20, "term": 2}),
+        (f"{_OPENING}::test_completes_interrupted_snapshot_install", {"index": 20, "term": 2}),
     ),
     Mutant.of(
         "zeros at the end of the log are read as entries",
         "49",
         changed(torn_tail, "count_untorn", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
-        (f"{_OPENING}::test_entries_at_the_end_that_are_all_zero", {"zeroed": 3}),
+        (f"{_OPENING}::test_removes_all_zero_tail_entries", {"zeroed": 3}),
     ),
     Mutant.of(
         "checksums are not checked",
         "W16, W19",
         lambda: without(IndexFile, "unmatched", []),
-        (f"{_CHECKSUMS}::test_a_damaged_entry", {"closed": True, "index": 3, "first": 1, "byte": 19}),
+        (f"{_CHECKSUMS}::test_detects_corrupt_entry", {"closed": True, "index": 3, "first": 1, "byte": 19}),
     ),
     Mutant.of(
         "a peer trusts the page cache after a failed sync",

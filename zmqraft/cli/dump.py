@@ -21,7 +21,7 @@ from zmqraft.protocol import LogEntry
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.torn_tail import count_untorn, newest_with_entries
-from zmqraft.storage.recovery.data_files import DataFile, Kind, data_files, kind_of
+from zmqraft.storage.recovery.data_files import DataFile, Kind, data_files, detect_kind
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
@@ -82,7 +82,7 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
     term, type, request id and data. Entries that a snapshot has replaced are printed as long as their files exist. The
     exit status is 1 if something is damaged or a range has no entries.
     """
-    kind = kind_of(OS_FILE_SYSTEM, path)
+    kind = detect_kind(OS_FILE_SYSTEM, path)
     if ranges and kind in (Kind.SNAPSHOT, Kind.STATE):
         raise click.UsageError(f"--range selects log entries, but {path} is a {kind.value}")
     dumper = _Dumper(data_format, as_json)

@@ -19,7 +19,15 @@ from zmqraft.cli.options import data_path, json_option
 from zmqraft.cli.output import Output, plain, remark
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.fs.token_file import REMEDY
-from zmqraft.storage.recovery.data_files import DataFile, Facts, Kind, data_files, facts_of, kind_of, problem_of
+from zmqraft.storage.recovery.data_files import (
+    DataFile,
+    FileInfo,
+    Kind,
+    corruption_detail,
+    data_files,
+    detect_kind,
+    inspect_file,
+)
 from zmqraft.storage.recovery.verification import FileReport, Finding, Severity
 from zmqraft.storage.recovery.verification import verify as verify_files
 
@@ -57,11 +65,11 @@ def inspect(path: str, as_json: bool) -> int:
     PATH is a data directory, a log, an index file, a snapshot or a state file. This changes nothing, and the peer may
     be running. The exit status is 1 if a header is damaged.
     """
-    kind = kind_of(OS_FILE_SYSTEM, path)
-    files = [(file, facts_of(OS_FILE_SYSTEM, file)) for file in data_files(OS_FILE_SYSTEM, path)]
-    shown: list[tuple[Kind, str, Facts]] = []
+    kind = detect_kind(OS_FILE_SYSTEM, path)
+    files = [(file, inspect_file(OS_FILE_SYSTEM, file)) for file in data_files(OS_FILE_SYSTEM, path)]
+    shown: list[tuple[Kind, str, FileInfo]] = []
     if kind is Kind.DATA:
-        shown.append((kind, path, Facts({"lockedBy": _lock_holder(path)})))
+        shown.append((kind, path, FileInfo({"lockedBy": _lock_holder(path)})))
     log = [] if kind is Kind.INDEX else [(file, facts) for file, facts in files if file.kind is Kind.INDEX]
     for file, facts in files:
         if not log or file.kind is not Kind.INDEX:
@@ -76,12 +84,12 @@ def inspect(path: str, as_json: bool) -> int:
     return 0 if all(facts.error is None for _, _, facts in shown) else 1
 
 
-def _summary(files: list[Facts]) -> Facts:
+def _summary(files: list[FileInfo]) -> FileInfo:
     """Return the facts about a log, from the tables of its files."""
     values = [facts.values for facts in files if "firstIndex" in facts.values]
     if not values:
-        return Facts({"files": len(files)})
-    return Facts(
+        return FileInfo({"files": len(files)})
+    return FileInfo(
         {
             "files": len(files),
             "firstIndex": values[0]["firstIndex"],
@@ -92,19 +100,19 @@ def _summary(files: list[Facts]) -> Facts:
     )
 
 
-def _write_facts(output: Output, as_json: bool, kind: Kind, path: str, facts: Facts) -> None:
+def _write_facts(output: Output, as_json: bool, kind: Kind, path: str, facts: FileInfo) -> None:
     if as_json:
         output.json({"path": path, "kind": kind.value, **plain(facts.values), **_problem(facts)})
         return
     output.line(f"{path}: {kind.value}")
     if facts.error is not None:
-        output.line(f"  DAMAGED: {problem_of(facts.error)}")
+        output.line(f"  DAMAGED: {corruption_detail(facts.error)}")
     for name, value in facts.values.items():
         output.line(f"  {name}: {json.dumps(plain(value))}")
 
 
-def _problem(facts: Facts) -> dict[str, Any]:
-    return {} if facts.error is None else {"error": problem_of(facts.error), "errorOffset": facts.error.offset}
+def _problem(facts: FileInfo) -> dict[str, Any]:
+    return {} if facts.error is None else {"error": corruption_detail(facts.error), "errorOffset": facts.error.offset}
 
 
 # --- list -----------------------------------------------------------------------------------------------------------
@@ -117,11 +125,11 @@ def list_files(path: str, as_json: bool) -> int:
     """List a peer's files with their entries, sizes and states.
 
     PATH is a data directory or a log. The state of an index file is open (a peer is writing to it, or has crashed),
-    closed, cutting (a peer was removing entries), changed (zmq-raft has written to it), unknown (there are no
+    closed, truncating (a peer was removing entries), changed (zmq-raft has written to it), unknown (there are no
     checksums) or DAMAGED. A state file can also be torn (a crash interrupted a write). If a file is damaged, the exit
     status is 1. This reads only headers and tables; `zmqraft verify` checks everything.
     """
-    files = [(file, facts_of(OS_FILE_SYSTEM, file)) for file in data_files(OS_FILE_SYSTEM, path)]
+    files = [(file, inspect_file(OS_FILE_SYSTEM, file)) for file in data_files(OS_FILE_SYSTEM, path)]
     records = [_file_record(file, facts) for file, facts in files]
     output = Output()
     if as_json:
@@ -137,7 +145,7 @@ def list_files(path: str, as_json: bool) -> int:
     return 0 if all(facts.error is None for _, facts in files) else 1
 
 
-def _file_record(file: DataFile, facts: Facts) -> dict[str, Any]:
+def _file_record(file: DataFile, facts: FileInfo) -> dict[str, Any]:
     values = facts.values
     return {
         "path": file.path,
@@ -153,7 +161,7 @@ def _file_record(file: DataFile, facts: Facts) -> dict[str, Any]:
     }
 
 
-def _state(facts: Facts) -> str:
+def _state(facts: FileInfo) -> str:
     values = facts.values
     if facts.error is not None:
         return "DAMAGED"

@@ -25,7 +25,7 @@ from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.startup import open_raft, recover_configurations
 from zmqraft.server.runtime.offline import Recovery, RecoveryPlan, recover_offline
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotWriter, StatePersistence
-from zmqraft.storage.fs.rotation import keep_copy
+from zmqraft.storage.fs.rotation import backup_file
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
 STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "200"))
@@ -163,7 +163,7 @@ def test_a_copy_is_kept_of_all_that_changes(count: int) -> None:
 
 def test_a_copy_is_durable() -> None:
     disk = disk_with()
-    copy = keep_copy(disk, "/data/raft.pers", "/data")
+    copy = backup_file(disk, "/data/raft.pers", "/data")
     after = contents(disk.crash())
     assert after[copy] == after["/data/raft.pers"]
 

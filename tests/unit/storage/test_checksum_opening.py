@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from support.foreign_files import (
+from support.logs import entries, make_entry, random_entry, read_all
+from support.zmq_raft_files import (
     TABLE,
     append_as_zmq_raft,
     check,
@@ -22,7 +23,6 @@ from support.foreign_files import (
     truncate_as_zmq_raft,
     without_checksums,
 )
-from support.logs import entries, make_entry, random_entry, read_all
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import SnapshotFile
@@ -48,7 +48,7 @@ def entry_offset(path: Path, position: int) -> int:
 @pytest.mark.parametrize("closed", [True, False])
 @pytest.mark.parametrize(("index", "first"), [(3, 1), (12, 8)])
 @pytest.mark.parametrize("byte", [0, 19])
-def test_a_damaged_entry(tmp_path: Path, closed: bool, index: int, first: int, byte: int) -> None:
+def test_detects_corrupt_entry(tmp_path: Path, closed: bool, index: int, first: int, byte: int) -> None:
     make_log(tmp_path / "log", entries(1, 12), entries(13, 13), closed=closed)
     path = file(tmp_path / "log", first)
     offset = entry_offset(path, index - first)
@@ -167,7 +167,7 @@ def test_lost_checksums_of_complete_entries(tmp_path: Path, count: int, caplog: 
 
 
 @pytest.mark.parametrize("written", [1, 2, 3])
-def test_a_checksum_of_which_a_part_was_added(tmp_path: Path, written: int) -> None:
+def test_completes_partially_written_checksum(tmp_path: Path, written: int) -> None:
     """The process was killed while it added the checksums of complete entries."""
     path = tmp_path / "log"
     make_log(path, entries(1, 2), entries(3, 6), closed=False)

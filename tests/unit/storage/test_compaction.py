@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.foreign_files import without_segment
 from support.logs import batch_of, forget_requests, make_entry, read_all
+from support.zmq_raft_files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
 from zmqraft.storage import FileLog, MemoryLog, SnapshotFile, SnapshotWriter

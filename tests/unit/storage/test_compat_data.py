@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from support.foreign_files import without_segment
 from support.logs import batch_of, make_entry, read_all
+from support.zmq_raft_files import without_segment
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile

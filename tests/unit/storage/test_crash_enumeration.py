@@ -22,13 +22,13 @@ from support.crash_scenarios import (
     change_scenario,
     finish_scenario,
     install_scenario,
-    mending_scenario,
     open_log,
     open_state,
+    repair_scenario,
     snapshot_data,
 )
 from support.crashes import Crashes, Scenario
-from support.logs import ToldOfLog, forget_requests, read_all
+from support.logs import LogOracle, forget_requests, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence
@@ -42,8 +42,8 @@ STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "2000"))
 
 def log_scenario(
     capacity: int,
-    before: Callable[[FileLog, ToldOfLog], None],
-    workload: Callable[[FileLog, ToldOfLog], None],
+    before: Callable[[FileLog, LogOracle], None],
+    workload: Callable[[FileLog, LogOracle], None],
     *,
     closed: bool = False,
     torn: int | None = None,
@@ -59,7 +59,7 @@ def log_scenario(
     def open_(fs: FileSystem) -> FileLog:
         return open_log(fs, capacity, data_size_max=data_size_max)
 
-    def prepare(fs: SimulatedDisk, told: ToldOfLog) -> SimulatedDisk | None:
+    def prepare(fs: SimulatedDisk, told: LogOracle) -> SimulatedDisk | None:
         log = open_(fs)
         before(log, told)
         if torn is not None:
@@ -78,12 +78,12 @@ def log_scenario(
             log.close()
         return None
 
-    def run(fs: FileSystem, told: ToldOfLog) -> None:
+    def run(fs: FileSystem, told: LogOracle) -> None:
         log = open_(fs)
         workload(log, told)
         log.close()
 
-    def check(disk: SimulatedDisk, told: ToldOfLog) -> None:
+    def check(disk: SimulatedDisk, told: LogOracle) -> None:
         log = open_(disk)
         found = read_all(log, 100_000)
         told.check(found)
@@ -95,7 +95,7 @@ def log_scenario(
         again.close()
         log.close()
 
-    return prepare, run, ToldOfLog, check
+    return prepare, run, LogOracle, check
 
 
 #: As a seed: everything survives except the offsets of the first entries.
@@ -104,28 +104,28 @@ OFFSETS = -1
 KILLED = -2
 
 
-def nothing(log: FileLog, told: ToldOfLog) -> None:
+def nothing(log: FileLog, told: LogOracle) -> None:
     pass
 
 
-def some(log: FileLog, told: ToldOfLog) -> None:
+def some(log: FileLog, told: LogOracle) -> None:
     told.append(log, 3, 1, 20)
     told.sync(log)
     told.append(log, 2, 1, 200)
 
 
-def tear(log: FileLog, told: ToldOfLog) -> None:
+def tear(log: FileLog, told: LogOracle) -> None:
     told.append(log, 2, 1, 40)
     told.sync(log)
     told.append(log, 90, 1, 25)
 
 
-def append_one(log: FileLog, told: ToldOfLog) -> None:
+def append_one(log: FileLog, told: LogOracle) -> None:
     told.append(log, 1, 2, 10)
     told.sync(log)
 
 
-def append_large_ones(log: FileLog, told: ToldOfLog) -> None:
+def append_large_ones(log: FileLog, told: LogOracle) -> None:
     told.append(log, 3, 2, 300)
     told.sync(log)
     told.append(log, 1, 2, 1)
@@ -133,17 +133,17 @@ def append_large_ones(log: FileLog, told: ToldOfLog) -> None:
     told.sync(log)
 
 
-def append_some(log: FileLog, told: ToldOfLog) -> None:
+def append_some(log: FileLog, told: LogOracle) -> None:
     told.append(log, 30, 2, 70)
     told.sync(log)
 
 
-def append_many(log: FileLog, told: ToldOfLog) -> None:
+def append_many(log: FileLog, told: LogOracle) -> None:
     told.append(log, 1000, 2, 8)
     told.sync(log)
 
 
-def append_across_files(log: FileLog, told: ToldOfLog) -> None:
+def append_across_files(log: FileLog, told: LogOracle) -> None:
     told.append(log, 20, 2, 15)
     told.sync(log)
     log.prepare()
@@ -151,7 +151,7 @@ def append_across_files(log: FileLog, told: ToldOfLog) -> None:
     told.sync(log)
 
 
-def start_files_early(log: FileLog, told: ToldOfLog) -> None:
+def start_files_early(log: FileLog, told: LogOracle) -> None:
     """Large entries start a new file, which comes before the one that was made ahead."""
     log.prepare()
     told.append(log, 2, 2, 200)
@@ -163,7 +163,7 @@ def start_files_early(log: FileLog, told: ToldOfLog) -> None:
     told.sync(log)
 
 
-def append_while_syncing(log: FileLog, told: ToldOfLog) -> None:
+def append_while_syncing(log: FileLog, told: LogOracle) -> None:
     for _ in range(3):
         told.append(log, 2, 2, 60)
         known = read_all(log, 100_000)
@@ -175,19 +175,19 @@ def append_while_syncing(log: FileLog, told: ToldOfLog) -> None:
         told.sync(log)
 
 
-def truncate_within_a_file(log: FileLog, told: ToldOfLog) -> None:
+def truncate_within_a_file(log: FileLog, told: LogOracle) -> None:
     told.truncate_after(log, log.last_index - 2)
     told.append(log, 2, 3, 40)
     told.sync(log)
 
 
-def truncate_across_files(log: FileLog, told: ToldOfLog) -> None:
+def truncate_across_files(log: FileLog, told: LogOracle) -> None:
     told.truncate_after(log, 4)
     told.append(log, 5, 3, 40)
     told.sync(log)
 
 
-def truncate_what_is_not_synced(log: FileLog, told: ToldOfLog) -> None:
+def truncate_what_is_not_synced(log: FileLog, told: LogOracle) -> None:
     told.append(log, 12, 2, 40)
     told.truncate_after(log, 9)
     told.append(log, 1, 3, 40)
@@ -196,14 +196,14 @@ def truncate_what_is_not_synced(log: FileLog, told: ToldOfLog) -> None:
     told.sync(log)
 
 
-def over_files(log: FileLog, told: ToldOfLog) -> None:
+def over_files(log: FileLog, told: LogOracle) -> None:
     told.append(log, 20, 1, 30)
 
 
 # --- compaction ------------------------------------------------------------------------------------------------------
 
 
-class ToldOfCompaction(ToldOfLog):
+class CompactionOracle(LogOracle):
     """Also records the index of the current snapshot, and those of snapshots that may have replaced it."""
 
     def __init__(self) -> None:
@@ -211,7 +211,7 @@ class ToldOfCompaction(ToldOfLog):
         self.snapshots = {0}
 
 
-def compact(log: FileLog, told: ToldOfCompaction, index: int) -> None:
+def compact(log: FileLog, told: CompactionOracle, index: int) -> None:
     context = SnapshotContext(PEERS[:index], index, log.packed_requests(index), 7)
     data = snapshot_data(index)
     snapshot = log.begin_snapshot(index, context)(data[at : at + 600] for at in range(0, len(data), 600))
@@ -225,13 +225,13 @@ def compact(log: FileLog, told: ToldOfCompaction, index: int) -> None:
 def compaction_scenario() -> Scenario:
     """Compact twice, the second time above the remembered request ids, and delete unneeded files."""
 
-    def prepare(fs: SimulatedDisk, told: ToldOfCompaction) -> None:
+    def prepare(fs: SimulatedDisk, told: CompactionOracle) -> None:
         log = open_log(fs, 8)
         told.append(log, 20, 1, 10)
         told.sync(log)
         log.close()
 
-    def run(fs: FileSystem, told: ToldOfCompaction) -> None:
+    def run(fs: FileSystem, told: CompactionOracle) -> None:
         log = open_log(fs, 8)
         compact(log, told, 3)
         told.append(log, 4, 1, 10)
@@ -245,7 +245,7 @@ def compaction_scenario() -> Scenario:
         assert log.begin_prune() is None
         log.close()
 
-    def check(disk: SimulatedDisk, told: ToldOfCompaction) -> None:
+    def check(disk: SimulatedDisk, told: CompactionOracle) -> None:
         log = open_log(disk, 8)
         index = log.snapshot.index
         assert index in told.snapshots
@@ -277,7 +277,7 @@ def compaction_scenario() -> Scenario:
         again.close()
         log.close()
 
-    return prepare, run, ToldOfCompaction, check
+    return prepare, run, CompactionOracle, check
 
 
 # --- state files and the snapshot ------------------------------------------------------------------------------------
@@ -392,8 +392,8 @@ SCENARIOS: dict[str, Scenario] = {
     "install over a conflict": install_scenario(12, 3),
     "install a compaction": install_scenario(12, 1),
     "finish an installation": finish_scenario(),
-    "mend a closed log": mending_scenario(closed=True),
-    "mend a log": mending_scenario(closed=False),
+    "mend a closed log": repair_scenario(closed=True),
+    "mend a log": repair_scenario(closed=False),
     "configuration change": change_scenario(),
     # There are too many possible disks for this one, so it runs last and uses up the remaining share.
     "append 30": log_scenario(64, some, append_some),

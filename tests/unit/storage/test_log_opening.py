@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.foreign_files import (
+from support.logs import batch_of, entries, make_entry, read_all
+from support.zmq_raft_files import (
     TABLE,
     check,
     file,
@@ -21,7 +22,6 @@ from support.foreign_files import (
     without_checksums,
     without_segment,
 )
-from support.logs import batch_of, entries, make_entry, read_all
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, SnapshotFile
@@ -40,7 +40,7 @@ def set_slot(path: Path, position: int, value: int) -> None:
 
 
 @pytest.mark.parametrize("last", [0, 7])
-def test_a_newest_file_cut_off_in_its_header(tmp_path: Path, last: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_removes_newest_file_with_truncated_header(tmp_path: Path, last: int, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path / "whole", last + 1)
     newest = file(tmp_path / "whole", last + 1)
     header = newest.read_bytes().index(b"ITMZ") + 8
@@ -162,7 +162,7 @@ def test_a_first_free_offset_that_is_damaged_adds_no_entry(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("zeroed", [1, 3, 5])
-def test_entries_at_the_end_that_are_all_zero(tmp_path: Path, zeroed: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_removes_all_zero_tail_entries(tmp_path: Path, zeroed: int, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     patch(path, len(path.read_bytes()) - 24 * zeroed, bytes(24 * zeroed))
@@ -315,7 +315,7 @@ def test_a_snapshot_within_the_log_moves_the_first_index(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("index", "term"), [(31, 1), (100, 4), (20, 2)])
-def test_an_interrupted_installation_is_finished(
+def test_completes_interrupted_snapshot_install(
     tmp_path: Path, index: int, term: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The log ends below the snapshot or conflicts with it, so it was about to be replaced.

@@ -14,7 +14,7 @@ from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage import IndexFile
-from zmqraft.storage.recovery.repair import find_damage, mend, term_on_disk
+from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries, term_on_disk
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
 FOLDER = "/data/log/00000/00/00"
@@ -64,7 +64,7 @@ def test_a_log_ends_before_a_damaged_entry_that_was_never_committed(closed: bool
     disk.put(PATHS[0], start + 13, b"\xff")
     with pytest.raises(CorruptionError, match="entry 12 at offset") as caught:
         open_log(disk, 32)
-    damage = find_damage(caught.value, fs=disk)
+    damage = find_corrupt_entries(caught.value, fs=disk)
     assert damage == (PATHS[0], 12, 12)
     own = entries[11]
     committed = {
@@ -72,7 +72,7 @@ def test_a_log_ends_before_a_damaged_entry_that_was_never_committed(closed: bool
         "size": LogEntry(12, own.term, own.type, own.request_id, own.data + b"x"),
         "bit": LogEntry(12, own.term, own.type, own.request_id, own.data[:-1] + bytes([own.data[-1] ^ 1])),
     }[change_of]
-    assert not mend(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
+    assert not repair_entries(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
     log = open_log(disk.crash(), 32)
     assert read_all(log) == entries[:11]
     log.append(EntryBatch.from_entries([committed]))
@@ -85,7 +85,7 @@ def test_an_entry_of_another_file_is_refused() -> None:
     disk, _ = make_log(closed=True)
     before = disk.content(PATHS[0])
     with pytest.raises(CorruptionError, match="belongs to another file"):
-        mend(PATHS[0], EntryBatch.from_entries([make_entry(33)]), fs=disk)
+        repair_entries(PATHS[0], EntryBatch.from_entries([make_entry(33)]), fs=disk)
     assert disk.content(PATHS[0]) == before
 
 
@@ -100,9 +100,9 @@ def test_what_is_not_of_an_entry_is_not_looked_for(tmp_path: str) -> None:
         CorruptionError("behind the file", path=PATHS[1], index=5100),
         CorruptionError("before the file", path=PATHS[1], index=5),
     ):
-        assert find_damage(error, fs=disk) is None, error
+        assert find_corrupt_entries(error, fs=disk) is None, error
     disk.put(PATHS[0], 8, b"\xff")
-    assert find_damage(CorruptionError("the header", path=PATHS[0], index=3), fs=disk) is None
+    assert find_corrupt_entries(CorruptionError("the header", path=PATHS[0], index=3), fs=disk) is None
 
 
 def test_a_log_without_checksums_is_left_alone() -> None:
@@ -118,7 +118,7 @@ def test_a_log_without_checksums_is_left_alone() -> None:
     disk.put(path, file.data_offset + 12, bytes([len(EntryType) + 9]))
     with pytest.raises(CorruptionError, match="entry 1 at offset") as caught:
         open_log(disk, 32)
-    assert find_damage(caught.value, fs=disk) is None
+    assert find_corrupt_entries(caught.value, fs=disk) is None
 
 
 @pytest.mark.parametrize("closed", [True, False])
@@ -173,7 +173,7 @@ def test_the_term_of_an_entry_of_a_log_that_does_not_open() -> None:
 
 
 @pytest.mark.parametrize("kind", [EntryType.CHECKPOINT, EntryType.STATE])
-def test_a_flipped_bit_is_never_taken_for_a_torn_write(kind: EntryType) -> None:
+def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
     """The last entry was acknowledged.
 
     It has zeros up to the end of a sector, or from there on, as after a torn write.

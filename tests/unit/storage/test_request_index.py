@@ -35,7 +35,7 @@ NOW = 1_700_000_000
 
 @pytest.mark.parametrize("count_max", [None, 20])
 @pytest.mark.parametrize("seed", range(8))
-def test_an_id_is_remembered_or_known_to_be_forgotten(twins: Twins, seed: int, count_max: int | None) -> None:
+def test_id_is_indexed_or_below_expiry_watermark(twins: Twins, seed: int, count_max: int | None) -> None:
     """The times in the ids may have any value, and entries may be truncated anywhere."""
     random = Random(seed)
     index = twins.RequestIndex(TTL_S * 1000, count_max)

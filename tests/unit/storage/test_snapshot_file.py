@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.foreign_files import without_segment
+from support.zmq_raft_files import without_segment
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import CorruptionError, StorageError, StorageFailedError
 from zmqraft.storage import SnapshotFile, SnapshotWriter

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from support.crash_scenarios import open_repaired
-from support.foreign_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
 from support.logs import batch_of, make_entry, random_entry, read_all
+from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile

@@ -36,7 +36,7 @@ from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedE
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.overlay import OverlayFileSystem
-from zmqraft.storage.fs.rotation import keep_copy
+from zmqraft.storage.fs.rotation import backup_file
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import NEXT_SUFFIX
 
@@ -398,6 +398,6 @@ def _keep_copy(settings: Settings, path: str, fs: FileSystem) -> str:
     """Copy a file before it changes. Copies of the log's files go next to its directory, where nothing else belongs."""
     folder, log_path = PurePath(path).parent, settings.data.log_path
     try:
-        return keep_copy(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))
+        return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))
     except OSError as error:
         raise StorageError(f"cannot copy {path}, so nothing was changed: {describe(error)}") from error

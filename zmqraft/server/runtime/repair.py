@@ -29,7 +29,7 @@ from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.runtime.local_updates import PeersClient
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.failure import describe
-from zmqraft.storage.recovery.repair import DamagedEntries, find_damage, mend, term_on_disk
+from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries, term_on_disk
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ def open_repaired(
             return open_log(settings)
         except CorruptionError as error:
             try:
-                damage = find_damage(error)
+                damage = find_corrupt_entries(error)
                 if damage is None or not others:
                     raise
                 logger.error("%s: %s", settings.id, error)
@@ -79,7 +79,7 @@ class _Repair:
         settings: Settings,
         state: PersistenceBase,
         urls: Mapping[str, str],
-        damage: DamagedEntries,
+        damage: CorruptEntries,
         error: CorruptionError,
     ) -> None:
         self._settings = settings
@@ -156,7 +156,7 @@ class _Repair:
                         self._writer.finish().close()
                         logger.warning("%s: replaced the entries with the snapshot up to %d", peer_id, item.index)
                         return True
-                elif not mend(damage.path, item):
+                elif not repair_entries(damage.path, item):
                     # The damaged entries were never committed, and the log ends before them now.
                     return True
                 else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import weakref
 from pathlib import PurePath
 from typing import Final
@@ -10,13 +11,30 @@ from typing import Final
 from zmqraft.errors import ConfigurationError
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_after_fork
-from zmqraft.storage.log.directory import ensure_directory
 
 #: How many bytes updates must leave free. That is enough for the next index file, which is allocated ahead (up to 16
 #: MiB), for what is written until the disk is checked again, for state files, and for the entries that a follower must
 #: still store if its leader has more room. On a small disk, one part in `_RESERVE_PART` of it must stay free instead.
 _RESERVE_MAX: Final = 64 << 20
 _RESERVE_PART: Final = 8
+
+
+def ensure_directory(fs: FileSystem, path: str) -> None:
+    """Make a directory and its missing parents, and sync each one in its parent. Raises OSError."""
+    kind = fs.kind(path)
+    if kind == "directory":
+        return
+    if kind is not None:
+        raise NotADirectoryError(errno.ENOTDIR, "is a file where a directory is expected", path)
+    parent = str(PurePath(path).parent)
+    ensure_directory(fs, parent)
+    try:
+        fs.mkdir(path)
+    except FileExistsError:
+        # Another peer that keeps its data there was faster.
+        if fs.kind(path) != "directory":
+            raise
+    fs.sync_directory(parent)
 
 
 def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> contextlib.ExitStack:

@@ -11,8 +11,12 @@ import contextlib
 import errno
 from collections.abc import Iterator
 from types import TracebackType
+from typing import Final
 
 from zmqraft.errors import StorageError, StorageFailedError
+
+#: A disk writes a sector completely or not at all.
+SECTOR_SIZE: Final = 512
 
 
 class FailStop:
@@ -74,6 +78,17 @@ def explained(action: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise StorageError(f"cannot {action}: {describe(error)}") from error
+
+
+def has_lost_sector(data: bytes, offset: int) -> bool:
+    """Return whether a sector of what is written at an offset, or the part of the first one, is all zero."""
+    start = 0
+    while start < len(data):
+        stop = start + SECTOR_SIZE - (offset + start) % SECTOR_SIZE
+        if not any(data[start:stop]):
+            return True
+        start = stop
+    return False
 
 
 def is_disk_full(error: BaseException | None) -> bool:

@@ -105,7 +105,7 @@ def remove_tree(fs: FileSystem, path: str) -> None:
     fs.rmdir(path)
 
 
-def keep_copy(fs: FileSystem, path: str, folder: str) -> str:
+def backup_file(fs: FileSystem, path: str, folder: str) -> str:
     """Copy a file into ``folder`` under a rotated name, durably, and return its new path. Raises OSError."""
     name = _free_name(fs, str(PurePath(folder) / PurePath(path).name))
     temporary = name + TEMPORARY_SUFFIX

@@ -19,10 +19,10 @@ where the last of them ends, counted from the start of the data.
 
 - ``OPEN``: we opened the file for writing, and these entries were durable then.
 - ``CLOSED``: we were done with the file. It held exactly these entries, and they were durable.
-- ``CUTTING``: we are removing the entries after these. Whatever earlier records said no longer counts.
-- A record that does not match its own CRC was being written during a crash. It says as little as ``CUTTING``.
+- ``TRUNCATING``: we are removing the entries after these. Whatever earlier records said no longer counts.
+- A record that does not match its own CRC was being written during a crash. It says as little as ``TRUNCATING``.
 
-The order of the syncs makes the record reliable. OPEN is durable before the first entry is written, and CUTTING before
+The order of the syncs makes the record reliable. OPEN is durable before the first append, and TRUNCATING before
 the first offset is zeroed. CLOSED is written only when everything that it vouches for is durable.
 
 zmq-raft never changes this segment, so a reader can tell who wrote an entry, and whether it is intact:
@@ -64,8 +64,6 @@ _CRC: Final = struct.Struct("<I")
 RECORD_SIZE: Final = _RECORD.size + _CRC.size
 _POLYNOMIAL: Final = 0x82F63B78
 _MARK_BITS: Final = 3
-#: A disk writes a sector completely or not at all.
-SECTOR_SIZE: Final = 512
 
 
 def mark_of(slot: int) -> int:
@@ -78,7 +76,7 @@ class FileState(IntEnum):
 
     OPEN = 1
     CLOSED = 2
-    CUTTING = 3
+    TRUNCATING = 3
 
 
 class Record(NamedTuple):
@@ -95,24 +93,13 @@ class Record(NamedTuple):
 
 
 def decode_record(data: bytes) -> Record:
-    """Decode a record. One that was not written completely becomes a CUTTING record that matches no entry."""
+    """Decode a record. One that was not written completely becomes a TRUNCATING record that matches no entry."""
     record = data[: _RECORD.size]
     if len(data) == RECORD_SIZE and _CRC.unpack_from(data, _RECORD.size)[0] == crc32c(record):
         version, state, count, end = _RECORD.unpack(record)
         if version == _VERSION and state in iter(FileState):
             return Record(FileState(state), count, end)
-    return Record(FileState.CUTTING, _NOWHERE)
-
-
-def has_lost_sector(data: bytes, offset: int) -> bool:
-    """Return whether a sector of what is written at an offset, or the part of the first one, is all zero."""
-    start = 0
-    while start < len(data):
-        stop = start + SECTOR_SIZE - (offset + start) % SECTOR_SIZE
-        if not any(data[start:stop]):
-            return True
-        start = stop
-    return False
+    return Record(FileState.TRUNCATING, _NOWHERE)
 
 
 def is_begun(data: bytes | memoryview, index: int, end: int, slot: int) -> bool:

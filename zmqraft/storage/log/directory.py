@@ -5,13 +5,13 @@ Before anything relies on a new file or directory, the directory that contains i
 
 from __future__ import annotations
 
-import errno
 import re
 from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Final
 
 from zmqraft.errors import ConfigurationError, CorruptionError
+from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import rotate_directory
 from zmqraft.storage.fs.token_file import REMEDY
@@ -19,24 +19,6 @@ from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile, index_f
 
 _FOLDER_PATTERNS: Final = (re.compile(r"[0-9a-f]{5}", re.I), re.compile(r"[0-9a-f]{2}", re.I))
 _FILE_PATTERN: Final = re.compile(r"[0-9a-f]{14}" + re.escape(INDEX_FILE_SUFFIX), re.I)
-
-
-def ensure_directory(fs: FileSystem, path: str) -> None:
-    """Make a directory and its missing parents, and sync each one in its parent. Raises OSError."""
-    kind = fs.kind(path)
-    if kind == "directory":
-        return
-    if kind is not None:
-        raise NotADirectoryError(errno.ENOTDIR, "is a file where a directory is expected", path)
-    parent = str(PurePath(path).parent)
-    ensure_directory(fs, parent)
-    try:
-        fs.mkdir(path)
-    except FileExistsError:
-        # Another peer that keeps its data there was faster.
-        if fs.kind(path) != "directory":
-            raise
-    fs.sync_directory(parent)
 
 
 class LogDirectory:

@@ -245,10 +245,10 @@ class IndexFile:
     def was_being_cut_at(self, position: int) -> bool:
         """Return whether we were interrupted while we removed the entries from ``position`` on."""
         record = self.record
-        return record is not None and record.state is FileState.CUTTING and record.entry_count == position
+        return record is not None and record.state is FileState.TRUNCATING and record.entry_count == position
 
     @property
-    def changed_by_others(self) -> bool:
+    def modified_by_zmq_raft(self) -> bool:
         """Whether zmq-raft wrote to the file after we closed it: the table no longer fits our record."""
         record = self.record
         if record is None or record.state is not FileState.CLOSED:
@@ -276,7 +276,7 @@ class IndexFile:
         """Return where an entry begins, in bytes from the start of the file. ``last_index + 1`` gives the end."""
         return self.data_offset + self.start_of(index - self.first_index)
 
-    def places_of(self, index: int) -> tuple[range, range]:
+    def slot_ranges(self, index: int) -> tuple[range, range]:
         """Return where the end offset and the checksum of an entry are, in bytes from the start of the file."""
         position = _SLOT_SIZE * (index - self.first_index)
         offset, slot = TABLE_OFFSET + position, self._slots_offset + position
@@ -329,7 +329,7 @@ class IndexFile:
                 continue
             for slot, run in groupby(range(low, whole), dict(unmatched).get):
                 positions = list(run)
-                if slot and not self.changed_by_others:
+                if slot and not self.modified_by_zmq_raft:
                     yield from (Part(self.checksum_error(position), slot) for position in positions)
                     continue
                 start, stop = positions[0], positions[-1] + 1
@@ -500,7 +500,7 @@ class IndexFile:
 
         All entries must be synced. Raises OSError.
         """
-        if self._slots_offset and (self.may_be_torn or self.changed_by_others):
+        if self._slots_offset and (self.may_be_torn or self.modified_by_zmq_raft):
             self._clear_behind()
             self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
@@ -513,9 +513,9 @@ class IndexFile:
         """
         if count < self.count:
             # zmq-raft's entries do not match our checksums, so the record must not claim that we wrote them.
-            own = self._slots_offset > 0 and not self.changed_by_others
+            own = self._slots_offset > 0 and not self.modified_by_zmq_raft
             if own:
-                self._write_record(Record(FileState.CUTTING, count, self.ends[count - 1] if count else 0))
+                self._write_record(Record(FileState.TRUNCATING, count, self.ends[count - 1] if count else 0))
                 self._fs.fdatasync(self.handle)
             ends = self.ends
             self._zero_table(count, self.count)

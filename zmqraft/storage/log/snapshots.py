@@ -23,9 +23,9 @@ from typing import Final
 
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import CorruptionError
+from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
-from zmqraft.storage.log.directory import ensure_directory
 from zmqraft.storage.log.indexed_log import ReceiverBase
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
 

@@ -57,14 +57,13 @@ from array import array
 
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import count_matching, find_end
+from zmqraft.storage.fs.failure import SECTOR_SIZE, has_lost_sector
 from zmqraft.storage.fs.token_file import damage
 from zmqraft.storage.log.checksum_segment import (
     MARK_DURABLE,
     MARK_NONE,
     MARK_SYNCING,
-    SECTOR_SIZE,
     FileState,
-    has_lost_sector,
     is_one_bit_off,
     mark_of,
 )
@@ -113,9 +112,9 @@ def check_table(file: IndexFile, findings: Findings) -> None:
     Raises CorruptionError if it is not known, OSError.
     """
     record = file.record
-    if record is None or record.state is FileState.CUTTING:
+    if record is None or record.state is FileState.TRUNCATING:
         return
-    if record.state is FileState.CLOSED and not file.changed_by_others:
+    if record.state is FileState.CLOSED and not file.modified_by_zmq_raft:
         return
     if record.state is FileState.CLOSED and record.entry_count:
         _restore_last_end(file, record.entry_count - 1, record.end, findings)
@@ -228,7 +227,7 @@ def correct_end(file: IndexFile, findings: Findings, unmatched: list[tuple[int, 
     Only the first entry that does not match its checksum, or else the one behind the last, can have such an offset.
     ``unmatched`` is `IndexFile.all_unmatched` if that is known. Raises CorruptionError, OSError.
     """
-    if file.record is None or file.record.state is FileState.CUTTING:
+    if file.record is None or file.record.state is FileState.TRUNCATING:
         return False
     unmatched = file.all_unmatched() if unmatched is None else unmatched
     position = unmatched[0][0] if unmatched else file.count
@@ -276,7 +275,7 @@ def count_untorn(file: IndexFile, snapshot_index: int = 0, unmatched: list[tuple
         if end is not None and not (_was_being_zeroed(file, kept, end) or _find_true_end(file, kept, end)):
             raise file.unordered_error(kept, end, file.data_size)
         return kept
-    if file.has_checksums and not file.changed_by_others:
+    if file.has_checksums and not file.modified_by_zmq_raft:
         # Everything was durable when we closed the file, so whatever is missing now is damaged.
         return file.count
     kept = _count_within_file(file)

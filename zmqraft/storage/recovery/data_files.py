@@ -50,14 +50,14 @@ class DataFile(NamedTuple):
     first_index: int | None = None
 
 
-class Facts(NamedTuple):
+class FileInfo(NamedTuple):
     """What the header of a file says, with names as in JSON, and what is wrong with it, if anything is."""
 
     values: dict[str, Any]
     error: CorruptionError | None = None
 
 
-def kind_of(fs: FileSystem, path: str) -> Kind:
+def detect_kind(fs: FileSystem, path: str) -> Kind:
     """Return what is at a path. Raises StorageError if it is nothing of a peer, or cannot be read."""
     with explained(f"read {path}"):
         kind = fs.kind(path)
@@ -109,7 +109,7 @@ def _kind_of_file(fs: FileSystem, path: str) -> Kind:
 def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
     """Yield the files at a path: the snapshot, then the log, then the state files. Raises CorruptionError,
     StorageError."""
-    kind = kind_of(fs, path)
+    kind = detect_kind(fs, path)
     if kind is Kind.LOG:
         yield from _index_files(fs, path)
     elif kind is Kind.DATA:
@@ -130,12 +130,12 @@ def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
         yield DataFile(Kind.INDEX, file, first_index)
 
 
-def problem_of(error: CorruptionError) -> str:
+def corruption_detail(error: CorruptionError) -> str:
     """Return what is wrong, without the path and the remedy."""
     return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {REMEDY}")
 
 
-def facts_of(fs: FileSystem, file: DataFile) -> Facts:
+def inspect_file(fs: FileSystem, file: DataFile) -> FileInfo:
     """Return what the header of a file says, or the values in a state file. Raises StorageError if the file cannot be
     read."""
     with explained(f"read {file.path}"):
@@ -146,11 +146,11 @@ def facts_of(fs: FileSystem, file: DataFile) -> Facts:
         return _state_facts(fs, file.path)
 
 
-def _index_facts(fs: FileSystem, path: str) -> Facts:
+def _index_facts(fs: FileSystem, path: str) -> FileInfo:
     try:
         file = IndexFile.open(path, fs=fs, writable=False, tolerant=True)
     except CorruptionError as error:
-        return Facts(_size_and_segments(fs, path), error)
+        return FileInfo(_size_and_segments(fs, path), error)
     with contextlib.closing(file):
         record = file.record
         values = {
@@ -162,18 +162,18 @@ def _index_facts(fs: FileSystem, path: str) -> Facts:
             "dataSize": file.data_size,
             "checksums": file.has_checksums,
             "state": record.state.name.lower() if record is not None else None,
-            "changedByOthers": file.changed_by_others,
+            "changedByOthers": file.modified_by_zmq_raft,
             "leftovers": file.leftover_count,
             "meta": file.meta,
         }
-        return Facts({**values, **_size_and_segments(fs, path)}, file.table_error)
+        return FileInfo({**values, **_size_and_segments(fs, path)}, file.table_error)
 
 
-def _snapshot_facts(fs: FileSystem, path: str) -> Facts:
+def _snapshot_facts(fs: FileSystem, path: str) -> FileInfo:
     try:
         snapshot = SnapshotFile.open(path, fs=fs)
     except CorruptionError as error:
-        return Facts(_size_and_segments(fs, path), error)
+        return FileInfo(_size_and_segments(fs, path), error)
     except FileNotFoundError:
         raise StorageError(f"{path}: no such file or directory") from None
     with contextlib.closing(snapshot):
@@ -185,7 +185,7 @@ def _snapshot_facts(fs: FileSystem, path: str) -> Facts:
             "checksums": snapshot.has_checksum,
             "meta": snapshot.meta,
         }
-        return Facts({**values, **_size_and_segments(fs, path)})
+        return FileInfo({**values, **_size_and_segments(fs, path)})
 
 
 def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
@@ -207,7 +207,7 @@ def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
     return values
 
 
-def _state_facts(fs: FileSystem, path: str) -> Facts:
+def _state_facts(fs: FileSystem, path: str) -> FileInfo:
     values: dict[str, Any] = {}
     records = unproved = 0
     torn_at: int | None = None
@@ -228,4 +228,4 @@ def _state_facts(fs: FileSystem, path: str) -> Facts:
     if isinstance(request_id, bytes):
         values["peersUpdateRequest"] = request_id_to_base64(request_id)
     counts = {"records": records, "checksums": not unproved, "tornAt": torn_at, "fileSize": size}
-    return Facts({**values, **counts}, error)
+    return FileInfo({**values, **counts}, error)

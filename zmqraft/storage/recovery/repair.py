@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 _RUN_MAX: Final = 1024
 
 
-class DamagedEntries(NamedTuple):
+class CorruptEntries(NamedTuple):
     """A range of damaged entries in an index file, including ``last``."""
 
     path: str
@@ -37,7 +37,7 @@ class DamagedEntries(NamedTuple):
     last: int
 
 
-def find_damage(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYSTEM) -> DamagedEntries | None:
+def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYSTEM) -> CorruptEntries | None:
     """Return the damaged entries that keep a log from opening, or None if the error has another cause. Raises
     OSError."""
     path, index = error.path, error.index
@@ -52,13 +52,13 @@ def find_damage(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYSTEM) -> D
             return None
         first = stop = index
         # If zmq-raft may have written to the file, a mismatch need not be damage. So take one entry at a time.
-        run_max = 1 if file.changed_by_others else _RUN_MAX
+        run_max = 1 if file.modified_by_zmq_raft else _RUN_MAX
         while stop - index < run_max and _is_damaged(file, stop):
             stop += 1
         # If the offset of the entry before is wrong, the error may be about this one.
         while first > file.first_index and stop - first < _RUN_MAX and _is_damaged(file, first - 1):
             first -= 1
-        return DamagedEntries(path, first, stop - 1) if stop > first else None
+        return CorruptEntries(path, first, stop - 1) if stop > first else None
 
 
 def _is_damaged(file: IndexFile, index: int) -> bool:
@@ -81,7 +81,7 @@ def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FI
     return None
 
 
-def mend(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
+def repair_entries(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
     """Write committed entries back into an index file, durably. All entries before them must be good.
 
     Returns False if the file had other entries there. Then the log was cut before the first of them. Raises

@@ -32,7 +32,7 @@ from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
 from zmqraft.storage.log.torn_tail import Findings
 from zmqraft.storage.memory import MemorySnapshot
-from zmqraft.storage.recovery.data_files import Kind, data_files, kind_of, problem_of
+from zmqraft.storage.recovery.data_files import Kind, corruption_detail, data_files, detect_kind
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
@@ -83,7 +83,7 @@ class FileReport:
 
     def add_error(self, error: CorruptionError) -> None:
         """Add an error as damage."""
-        self.add(Finding(Severity.BAD, problem_of(error), error.offset, error.index))
+        self.add(Finding(Severity.BAD, corruption_detail(error), error.offset, error.index))
 
     @contextlib.contextmanager
     def noting(self) -> Iterator[None]:
@@ -125,7 +125,7 @@ def _findings(reports: list[FileReport]) -> set[tuple[str, Finding]]:
 
 
 def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
-    kind = kind_of(fs, path)
+    kind = detect_kind(fs, path)
     if kind is Kind.INDEX:
         return [_verify_index_file(fs, path)]
     reports = []

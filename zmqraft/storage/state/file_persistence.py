@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
+from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.failure import FailStop, explained
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
-from zmqraft.storage.log.directory import ensure_directory
 from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, TornRecord, encode_record, read_records
 
 _log = logging.getLogger(__name__)

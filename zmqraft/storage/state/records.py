@@ -27,8 +27,8 @@ import msgpack
 
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import crc32c
+from zmqraft.storage.fs.failure import has_lost_sector
 from zmqraft.storage.fs.token_file import damage
-from zmqraft.storage.log.checksum_segment import has_lost_sector
 
 #: A larger file is not a state file.
 STATE_READ_SIZE_MAX: Final = 64 * 1024 * 1024

@@ -21,7 +21,7 @@ from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.server.runtime.repair import begin_snapshot
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
-from zmqraft.storage.recovery.repair import DamagedEntries, find_damage, mend
+from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
 from zmqraft.testing.simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
@@ -368,7 +368,7 @@ class Faults:
 
     def _mend(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
         """Repair the log like `open_repaired`, with the committed entries or the snapshot of another peer."""
-        damage = find_damage(failure, fs=peer.disk)
+        damage = find_corrupt_entries(failure, fs=peer.disk)
         if damage is None:
             raise Violation("refusal", f"{peer.id} cannot be repaired: {failure}") from failure
         others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, damage.last)]
@@ -379,11 +379,11 @@ class Faults:
         # One bit may have damaged two entries, or no peer can help yet. Then the peer tries again.
         self._start_later(peer.id, 0.1)
 
-    def _mend_from(self, other: SimulatedPeer, peer: SimulatedPeer, damage: DamagedEntries) -> None:
+    def _mend_from(self, other: SimulatedPeer, peer: SimulatedPeer, damage: CorruptEntries) -> None:
         if other.log.first_index <= damage.first:
             is_whole = False
             try:
-                is_whole = mend(damage.path, other.log.read(damage.first, damage.last, 1 << 20), fs=peer.disk)
+                is_whole = repair_entries(damage.path, other.log.read(damage.first, damage.last, 1 << 20), fs=peer.disk)
             finally:
                 if not is_whole:
                     self._cluster.invariants.log_cut(peer.id)

@@ -101,7 +101,7 @@ class SimulatedLog(FileLog):
     def bookkeeping_of(self, index: int) -> tuple[range, range]:
         """Return the positions of an entry's offset and checksum in its file."""
         file = self._files[self._position_of(index)]
-        return file.places_of(index)
+        return file.slot_ranges(index)
 
     def entry_is_durable(self, disk: SimulatedDisk, index: int) -> bool:
         """Return whether an entry above the snapshot is certainly on the disk, with its checksum and its offset."""

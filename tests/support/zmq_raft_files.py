@@ -92,7 +92,7 @@ def check(path: Path, expected: list[LogEntry], capacity: int = 8) -> None:
         index_file = IndexFile.open(str(name), writable=False)
         assert index_file.record is not None
         assert index_file.record.state is FileState.CLOSED
-        assert not index_file.changed_by_others
+        assert not index_file.modified_by_zmq_raft
         assert 0 not in index_file.checksums(0, index_file.count)
         assert not any(index_file.checksums(index_file.count, index_file.capacity))
         index_file.close()
