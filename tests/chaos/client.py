@@ -151,7 +151,7 @@ class Clients:
         """Run a client with one connection after another."""
         classes: Any = (StoreClient, AsyncStoreClient) if self._is_store else (ZmqRaftClient, AsyncZmqRaftClient)
         while not self._stopping.is_set():
-            settings = {} if self._is_store else {"heartbeat_ms": 1000}
+            settings = {} if self._is_store else {"heartbeat_interval": 1.0}
             timeout = client.random.uniform(0.5, 4)
             connection = classes[self._is_async](self._urls, secret=self._secret, timeout=timeout, **settings)
             async with connection if self._is_async else Proxy(connection) as connection:

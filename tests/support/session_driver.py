@@ -107,7 +107,7 @@ class Driver:
                 self.cluster_info(message, "1", leads=True)
             else:
                 self.unread.append(message)
-        if self.session.others and self.session.take_question() is not None:
+        if self.session.others and self.session.take_poll() is not None:
             self.asked.append(self.session.others[len(self.asked) % len(self.session.others)])
         return self.unread
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from support.session_driver import GRACE_S, TIMEOUT_S, Sink
-from zmqraft.client.session.requests import ManyUpdatesRequest, Request, UpdateRequest
+from zmqraft.client.session.requests import BatchUpdateRequest, Request, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Subscription
 from zmqraft.constants import REQUEST_BROADCAST_URL
@@ -17,7 +17,7 @@ from zmqraft.testing.simulator.machine import encode_command
 from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
-class ManySink:
+class BatchSink:
     """The sinks of updates in one message."""
 
     def __init__(self, sinks: Sequence[Sink]) -> None:
@@ -68,8 +68,8 @@ class ClusterWithClient(SimulatedCluster):
         """Start updates in one message. Return their request ids and sinks."""
         updates = [(new_request_id(1_800_000_000 + self.now), Sink()) for _ in range(count)]
         pairs = [(request_id, encode_command("put", "key", request_id.hex())) for request_id, _ in updates]
-        sink = ManySink([sink for _, sink in updates])
-        self.session.start(ManyUpdatesRequest(SECRET, pairs, sink), self.now)
+        sink = BatchSink([sink for _, sink in updates])
+        self.session.start(BatchUpdateRequest(SECRET, pairs, sink), self.now)
         return updates
 
     def run(self, seconds: float) -> None:
@@ -87,7 +87,7 @@ class ClusterWithClient(SimulatedCluster):
             self._send(session.url, f"client {link}", frames, session.receive, lambda link=link: session.link == link)
             session.sent()
         others = session.others
-        if others and (question := session.take_question()) is not None:
+        if others and (question := session.take_poll()) is not None:
             self.question_count += 1
             url = others[self.question_count % len(others)]
             name = f"question {self.question_count}"

@@ -12,9 +12,12 @@ from zmqraft.client.clients import (
     ZmqRaftPeerSub,
     ZmqRaftSubscriber,
 )
-from zmqraft.client.io.sockets import ZmqBaseSocket
+from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.requests import ClusterInfo, LogInfo, SessionCounters
 from zmqraft.protocol.entries_flow import SnapshotChunk
+
+#: Alias of `ZmqSocketBase`. zmq-raft documents that name but exports this one.
+ZmqBaseSocket = ZmqSocketBase
 
 __all__ = [
     "ClientOptions",
@@ -30,4 +33,5 @@ __all__ = [
     "ZmqRaftPeerClient",
     "ZmqRaftPeerSub",
     "ZmqRaftSubscriber",
+    "ZmqSocketBase",
 ]

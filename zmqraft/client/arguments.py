@@ -39,15 +39,15 @@ class ClientOptions:
     #: If a peer owes a reply for this long, the client gives up on it. It looks for the leader, or connects again if it
     #: is the client of a single peer, and repeats all pending requests. After a fifth of this time, it starts to ask
     #: the other peers who leads, and it switches as soon as one of them names a new leader.
-    timeout_ms: float = 500
+    rpc_timeout: float = 0.5
     #: While no peer knows a leader, the client waits this long before it asks all of them again.
-    server_election_grace_delay_ms: float = 300
+    election_grace_delay: float = 0.3
     #: How often the client asks the leader for the configuration, so that it notices changes even without requests.
     #: With 0, it does so every 10 s, and only while it is connected anyway.
-    heartbeat_ms: float = 0
+    heartbeat_interval: float = 0
     #: If nothing is published for this long, a subscriber looks for the leader again. Leaders publish something every
     #: 500 ms.
-    broadcast_timeout_ms: float = 1000
+    broadcast_timeout: float = 1.0
     #: How many updates can be in flight, and their size in bytes. Further ones wait. Allow thousands to keep a leader
     #: busy, and enough bytes for a few of the largest updates.
     in_flight_max: int = 8192
@@ -70,10 +70,10 @@ class ClientOptions:
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
         deadline_after(self.timeout, 0.0)
-        for field in dataclasses.fields(self):
-            name, value = field.name, getattr(self, field.name)
-            if name.endswith("_ms") and not _is_time(value, at_least_0=name == "heartbeat_ms"):
-                raise ConfigurationError(f"{name} must be a positive number of milliseconds, not {value!r}")
+        for name, value in vars(self).items():
+            is_duration = name.endswith(("_timeout", "_delay")) or (name == "heartbeat_interval" and value != 0)
+            if is_duration and not (isinstance(value, (int, float)) and 0 < value < math.inf):
+                raise ConfigurationError(f"{name} must be a positive number of seconds, not {value!r}")
             if name.endswith("_max"):
                 check_count(name, value)
 
@@ -89,10 +89,10 @@ class ClientKeywords(TypedDict, total=False):
     secret: Bytes | str
     keys: Keys | str | Path | None
     timeout: float | None
-    timeout_ms: float
-    server_election_grace_delay_ms: float
-    heartbeat_ms: float
-    broadcast_timeout_ms: float
+    rpc_timeout: float
+    election_grace_delay: float
+    heartbeat_interval: float
+    broadcast_timeout: float
     in_flight_max: int
     in_flight_size_max: int
     data_size_max: int
@@ -129,7 +129,7 @@ def deadline_after(seconds: float | None, now: float) -> float:
     """
     number: object = math.inf if seconds is None else seconds
     if not isinstance(number, (int, float)) or not number > 0:
-        raise ConfigurationError(f"a deadline must be a positive number of seconds, not {seconds!r}")
+        raise ConfigurationError(f"timeout must be a positive number of seconds, not {seconds!r}")
     if isinstance(number, IdleTimeout):
         deadline = IdleDeadline(now + number)
         deadline.timeout = number
@@ -147,7 +147,3 @@ def check_count(name: str, value: object) -> None:
     """Raise ConfigurationError unless the value is an integer above 0."""
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ConfigurationError(f"{name} must be a positive integer, not {value!r}")
-
-
-def _is_time(value: object, *, at_least_0: bool) -> bool:
-    return isinstance(value, (int, float)) and (0 < value < math.inf or (at_least_0 and value == 0))

@@ -336,7 +336,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     - ``fresh`` (): everything that the cluster has applied has arrived here
     - ``stale`` (index): something is missing, or may be; ``index`` is the last one known
     - ``pulse`` (index, term, entries): the leader has published the entries up to ``index``, or a heartbeat
-    - ``timeout`` (): nothing was published for ``broadcast_timeout_ms``, so the subscriber looks for the leader
+    - ``timeout`` (): nothing was published for ``broadcast_timeout``, so the subscriber looks for the leader
     """
 
     def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:

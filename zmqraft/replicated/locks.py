@@ -92,7 +92,7 @@ class Lease:
     _now: Callable[[], float] = field(default=time.monotonic, repr=False, compare=False)
 
     @property
-    def left_s(self) -> float:
+    def remaining(self) -> float:
         """The time until the lease ends, in seconds. It is never quite 0, so that it can be a deadline."""
         return max(0.001, self.ends_at - self._now())
 

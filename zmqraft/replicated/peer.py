@@ -294,17 +294,17 @@ class PeerBase(Caller, ABC):
 
     async def _renew(self, lease: Lease, ttl: float, pause: Callable[[float], Awaitable[bool | None]]) -> None:
         """Renew a lease until it is lost, or until ``pause`` returns True. That waits for a number of seconds."""
-        while lease.is_held and not await pause(min(ttl / 3, lease.left_s)):
+        while lease.is_held and not await pause(min(ttl / 3, lease.remaining)):
             began = self._node.now()
             with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(timeout=lease.left_s)
+                calls = self.options(timeout=lease.remaining)
                 is_held = await calls._apply(self._node.locks.renew, (lease.name, lease.token, ttl), {})
                 lease.ends_at = end_of(began, ttl) if is_held else began
 
     async def _release(self, lease: Lease) -> None:
         if lease.is_held:
             with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(timeout=lease.left_s)
+                calls = self.options(timeout=lease.remaining)
                 await calls._apply(self._node.locks.release, (lease.name, lease.token), {})
 
 

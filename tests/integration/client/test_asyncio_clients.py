@@ -40,11 +40,11 @@ class TestUpdates:
         monkeypatch.setattr("zmqraft.client.io.driver._ITERATION_MESSAGES_MAX", 1)
 
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout_ms=10 * LONG_S * 1000) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, rpc_timeout=10 * LONG_S) as client:
                 for first in range(1, 1000, 100):
                     futures = [await client.submit_update(b"data") for _ in range(100)]
                     assert [await future for future in futures] == list(range(first, first + 100))
-                assert client.counters.repeated_requests == 0
+                assert client.counters.retransmits == 0
 
         run(scenario())
 

@@ -18,7 +18,7 @@ from support.command import free_ports
 from support.fake_peers import SECRET, FakePeers, fake_peers
 from support.local_cluster import wait_for
 from support.process import run_python
-from zmqraft.client import ClientOptions, ZmqBaseSocket, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber, ZmqSocketBase
 from zmqraft.client.arguments import ClientKeywords, Urls
 from zmqraft.client.io.io_thread import IoThread, RequestFuture
 from zmqraft.client.session.requests import UpdateRequest
@@ -182,10 +182,10 @@ class TestOptions:
     @pytest.mark.parametrize(
         ("name", "values"),
         [
-            ("timeout_ms", [0, -1, float("inf"), "500"]),
-            ("server_election_grace_delay_ms", [0]),
-            ("broadcast_timeout_ms", [0]),
-            ("heartbeat_ms", [-1]),
+            ("rpc_timeout", [0, -1, float("inf"), "500"]),
+            ("election_grace_delay", [0]),
+            ("broadcast_timeout", [0]),
+            ("heartbeat_interval", [-1]),
             ("timeout", [0, -1, "1", float("nan")]),
             ("secret", [5]),
             ("in_flight_max", [0, 1.5, True]),
@@ -193,14 +193,14 @@ class TestOptions:
     )
     def test_wrong_values(self, name: str, values: list[Any]) -> None:
         for value in values:
-            with pytest.raises(ConfigurationError, match=name.removesuffix("_s")):
+            with pytest.raises(ConfigurationError, match=name):
                 ClientOptions(**{name: value})
 
     def test_wrong_arguments(self, client: ZmqRaftClient) -> None:
         for in_flight in (0, 1.5, True, None):
             with pytest.raises(ConfigurationError, match="in_flight"):
                 client.request_updates([], cast(int, in_flight))
-        with pytest.raises(ConfigurationError, match="deadline"):
+        with pytest.raises(ConfigurationError, match="timeout"):
             client.request_updates([], timeout=0)
         for wrong in ({"previous_index": -1}, {"previous_index": 2**53}, {"count": 0}, {"snapshot_offset": -1}):
             with pytest.raises(LocalProtocolError, match=next(iter(wrong))):
@@ -289,7 +289,7 @@ import time
 
 import zmq
 
-from zmqraft.client.io.sockets import ZmqBaseSocket
+from zmqraft.client.io.sockets import ZmqSocketBase
 
 with zmq.Context() as servers, zmq.Context() as clients:
     for _ in range(20):
@@ -297,7 +297,7 @@ with zmq.Context() as servers, zmq.Context() as clients:
         router.linger = 0
         router.sndhwm = 0
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        with ZmqBaseSocket(zmq.DEALER, clients, f"tcp://127.0.0.1:{port}") as client:
+        with ZmqSocketBase(zmq.DEALER, clients, f"tcp://127.0.0.1:{port}") as client:
             while not client.try_send([b"hello"]):
                 time.sleep(0.001)
                 client.advance(time.monotonic())
@@ -320,7 +320,7 @@ class TestSocketBase:
         assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
 
     def test_nothing_is_taken_without_a_connection(self) -> None:
-        with ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
+        with ZmqSocketBase(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
             one.advance(0.0)
             assert not one.try_send([b"message"])
             assert one.receive() is None
@@ -331,4 +331,4 @@ class TestSocketBase:
 
     def test_a_wrong_url(self) -> None:
         with pytest.raises(ConfigurationError):
-            ZmqBaseSocket(zmq.DEALER, zmq.Context.instance(), "http://nonsense")
+            ZmqSocketBase(zmq.DEALER, zmq.Context.instance(), "http://nonsense")

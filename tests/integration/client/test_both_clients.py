@@ -238,7 +238,9 @@ class TestLinearizableReads:
                 others["1"].script[CAPABILITIES] = lambda _: [Protocols.CAPABILITIES.encode_response(65536, True)]
                 others["1"].script[READ_INDEX] = lambda _: [Protocols.READ_INDEX.encode_response(30)]
                 others.fill(10)
-                async with clients.ZmqRaftClient(others.urls, secret=SECRET, timeout=LONG_S, timeout_ms=50) as client:
+                async with clients.ZmqRaftClient(
+                    others.urls, secret=SECRET, timeout=LONG_S, rpc_timeout=0.05
+                ) as client:
                     read: list[Any] = []
                     reading = asyncio.ensure_future(drain(client.request_entries(linearizable=True), read))
                     while others["1"].count(b"<") < 3:

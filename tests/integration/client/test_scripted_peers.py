@@ -67,7 +67,7 @@ class TestLeaders:
             assert [entry.data for entry in scripted.log] == numbers(2000)
 
         scripted["1"].script[b"="] = answer
-        with_client(clients, scripted, scenario, timeout_ms=60_000)
+        with_client(clients, scripted, scenario, rpc_timeout=60)
 
     def test_a_restart_of_the_only_peer(self, clients: Clients) -> None:
         async def scenario(client: Any) -> None:
@@ -83,7 +83,7 @@ class TestLeaders:
     def test_dead_and_silent_peers_are_passed_over(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             urls = [f"tcp://127.0.0.1:{free_ports(1)[0]}", scripted["2"].url, scripted["3"].url]
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout_ms=100, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=0.1, timeout=LONG_S) as client:
                 assert await client.request_update(None, b"data") == 1
 
         scripted.leader = "3"
@@ -92,7 +92,7 @@ class TestLeaders:
 
     def test_a_cluster_that_starts_later(self, clients: Clients) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, timeout_ms=50) as subscriber:
+            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, rpc_timeout=0.05) as subscriber:
                 update = await subscriber.submit_update(b"data")
                 with pytest.raises(RequestTimeoutError):
                     await subscriber.get(SHORT_S)

@@ -31,9 +31,9 @@ def test_no_client_waits_for_a_reply_of_the_lost_leader(tmp_path: Path, number: 
 
 
 async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Signals) -> None:
-    urls, timeout_ms = list(cluster.urls.values()), TIMEOUT_S * 1000
-    async with zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, timeout_ms=timeout_ms) as client:
-        with ZmqRaftClient(urls, secret=SECRET, timeout_ms=timeout_ms) as blocking:
+    urls = list(cluster.urls.values())
+    async with zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as client:
+        with ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as blocking:
             await asyncio.wrap_future(peer.update(b"before"))
             embedded = peer._host.local_updates._client
             assert embedded is not None

@@ -27,7 +27,7 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         urls = list(cluster.urls.values())
         self._client = ZmqRaftClient(
-            urls, secret=SECRET, keys=cluster.keys / key, timeout=WAIT_TIMEOUT_S, heartbeat_ms=500
+            urls, secret=SECRET, keys=cluster.keys / key, timeout=WAIT_TIMEOUT_S, heartbeat_interval=0.5
         )
         self._ending = threading.Event()
         self._updates: list[Future[int]] = []

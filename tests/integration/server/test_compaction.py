@@ -190,7 +190,7 @@ def test_an_update_whose_request_id_was_forgotten_is_refused(settings: Settings)
 
 
 def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
-    options = {"last_index": last_index, "consumer": "billing", "broadcast_timeout_ms": 100}
+    options = {"last_index": last_index, "consumer": "billing", "broadcast_timeout": 0.1}
     return ZmqRaftSubscriber(peer.url, secret=SECRET, timeout=60.0, **options)  # type: ignore[arg-type]
 
 

@@ -342,7 +342,7 @@ class TestUpdates:
             driver.advance(0.2)
             driver.committed(message, 2) if waiting.pending else driver.committed(others.pop(0), 3)
         assert driver.session.counters.searches == 0
-        assert driver.session.counters.repeated_requests == 0
+        assert driver.session.counters.retransmits == 0
         assert sum(not sink.pending for sink in before) == 19
 
     def test_an_overtaken_update_is_sent_again_over_the_same_connection(self) -> None:
@@ -356,7 +356,7 @@ class TestUpdates:
             for message in driver.read():
                 driver.committed(message, 2 if message.id == dropped.id else 10 + n)
         assert sink.result == 2
-        assert driver.session.counters.repeated_requests == 1
+        assert driver.session.counters.retransmits == 1
         assert driver.session.counters.searches == 0
 
     def test_an_update_that_waits_for_the_socket_is_not_sent_twice(self) -> None:
@@ -374,7 +374,7 @@ class TestUpdates:
         driver.session.tick(driver.now + TIMEOUT_S / 2)
         assert first.result == 2
         driver.read_one(b"=")
-        assert driver.session.counters.repeated_requests == 0
+        assert driver.session.counters.retransmits == 0
 
     def test_an_answer_to_an_earlier_try_does_not_make_others_look_overtaken(self) -> None:
         driver = ready()
@@ -392,7 +392,7 @@ class TestUpdates:
         driver.session.tick(driver.now)
         driver.session.receive([first.id, b"\x01", b"\x03"], driver.now)
         driver.advance(TIMEOUT_S / 2)
-        assert driver.session.counters.repeated_requests == 2, "first, and the one that waits before second"
+        assert driver.session.counters.retransmits == 2, "first, and the one that waits before second"
         driver.committed(other, 4)
         assert (second.result, third.result) == (2, 4)
 
@@ -710,7 +710,7 @@ class TestQueries:
                 if message.type == b"=":
                     driver.committed(message, 2 + index)
         assert driver.session.counters.searches == 0
-        assert driver.session.counters.repeated_requests in (3, 4)
+        assert driver.session.counters.retransmits in (3, 4)
 
     def test_ids_of_requests_in_flight_are_not_given_out_again(self) -> None:
         driver, sink = ready(), Sink()

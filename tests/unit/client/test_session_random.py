@@ -34,7 +34,7 @@ def disturb(cluster: ClusterWithClient, rng: random.Random) -> None:
         case 3:
             cluster.network.loss = rng.choice((0.01, 0.1, 0.5))
         case 4:
-            cluster.session.look_for_leader(cluster.now)
+            cluster.session.rediscover_leader(cluster.now)
         case 5:
             for _ in range(3):
                 cluster.session.receive([rng.randbytes(rng.choice((0, 1, 4, 12)))], cluster.now)

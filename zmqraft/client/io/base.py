@@ -136,9 +136,9 @@ class ClientBase:
         self._session = ClientSession(
             parse_urls(urls, options),
             secret=self._secret,
-            timeout=options.timeout_ms / 1000,
-            grace_delay_s=options.server_election_grace_delay_ms / 1000,
-            heartbeat_s=options.heartbeat_ms / 1000,
+            timeout=options.rpc_timeout,
+            grace_delay_s=options.election_grace_delay,
+            heartbeat_s=options.heartbeat_interval,
             members_interval_s=_MEMBERS_INTERVAL_S if self._follows_leader else math.inf,
             follows_leader=self._follows_leader,
         )
@@ -338,8 +338,8 @@ class SubscriberBase(_Subscriber):
             self._session,
             queue,
             last_index=last_index,
-            silence_s=options.broadcast_timeout_ms / 1000,
-            retry_delay_s=options.server_election_grace_delay_ms / 1000,
+            silence_s=options.broadcast_timeout,
+            retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,
             consumer=consumer,
         )

@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias, cast
 import zmq
 
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.io.sockets import ZmqBaseSocket
+from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Feed
 from zmqraft.constants import BROADCAST_HEAD_FRAMES
@@ -64,10 +64,10 @@ class Driver(ABC):
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         #: The session's connection, and the one to the publisher.
-        self.dealer: ZmqBaseSocket | None = None
-        self.subscriber: ZmqBaseSocket | None = None
+        self.dealer: ZmqSocketBase | None = None
+        self.subscriber: ZmqSocketBase | None = None
         #: One for each of ``session.others``, starting with the one that gets the next request.
-        self.others: list[ZmqBaseSocket] = []
+        self.others: list[ZmqSocketBase] = []
         #: Whether the DEALER had no room for the next message.
         self.blocked = False
         self._session = session
@@ -267,11 +267,11 @@ class Driver(ABC):
             self._abandon(self.subscriber)
             self.subscriber = self._connect(feed.url, feed.topic)
 
-    def _abandon(self, *connections: ZmqBaseSocket | None) -> None:
+    def _abandon(self, *connections: ZmqSocketBase | None) -> None:
         for connection in filter(None, connections):
             connection.abandon(self.now())
 
-    def _connect(self, url: str | None, topic: bytes | None = None) -> ZmqBaseSocket | None:
+    def _connect(self, url: str | None, topic: bytes | None = None) -> ZmqSocketBase | None:
         """Return a new DEALER connection, or a SUB connection if there is a topic."""
         if url is None:
             return None
@@ -285,7 +285,7 @@ class Driver(ABC):
         self._connection_changed()
         socket_type = zmq.DEALER if topic is None else zmq.SUB
         try:
-            return ZmqBaseSocket(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
+            return ZmqSocketBase(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
         except ConfigurationError as error:
             # To the session, this looks like a silent peer.
             _log.warning("cannot connect to %r: %s", url, error)
@@ -343,7 +343,7 @@ class Driver(ABC):
     def _flush(self) -> None:
         dealer, session = self.dealer, self._session
         other = next((each for each in self.others if each.connected), None) if self.others else None
-        if other is not None and (request := session.take_question()) is not None:
+        if other is not None and (request := session.take_poll()) is not None:
             other.try_send(request)
             self.others.remove(other)
             self.others.append(other)

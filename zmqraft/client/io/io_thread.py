@@ -22,7 +22,7 @@ import zmq
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.sockets import ZmqBaseSocket
+from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
 
@@ -212,7 +212,7 @@ class IoThread(Driver):
         self._poll(now)
         return True
 
-    def _watch(self, polled: ZmqBaseSocket | None, events: int) -> None:
+    def _watch(self, polled: ZmqSocketBase | None, events: int) -> None:
         if polled is not None and polled.socket is not None and self._polled[polled.socket] != events:
             self._polled[polled.socket] = events
             self._poller.modify(polled.socket, events)

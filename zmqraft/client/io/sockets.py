@@ -12,7 +12,7 @@ from zmqraft.protocol.outgoing import Connection, State
 from zmqraft.protocol.zmq_io import receive_messages, receive_with_entries, send_message
 
 
-class ZmqBaseSocket(Connection):
+class ZmqSocketBase(Connection):
     """A connection to one url that sends and receives whole messages. Not thread-safe.
 
     It connects, and reconnects, only in ``advance(now)``. Call that when ``monitor_fd`` is readable and at
@@ -61,7 +61,7 @@ class ZmqBaseSocket(Connection):
         if self.socket is None and self.closed:
             raise ClosedError("the socket is closed")
 
-    def __enter__(self) -> ZmqBaseSocket:
+    def __enter__(self) -> ZmqSocketBase:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, TypeAlias
 
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.session.requests import ManySink, ManyUpdatesRequest, UpdateRequest
+from zmqraft.client.session.requests import BatchSink, BatchUpdateRequest, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError
@@ -36,7 +36,7 @@ class UpdateQueue(ABC):
         self._is_scheduled = False
 
     @abstractmethod
-    def sink_for(self, updates: Sequence[Update]) -> ManySink | None:
+    def sink_for(self, updates: Sequence[Update]) -> BatchSink | None:
         """Return the sink for updates that are sent together, or None if they are not wanted any more."""
 
     def put(self, update: Update) -> None:
@@ -85,12 +85,12 @@ class UpdateQueue(ABC):
                 taken.append(waiting.popleft())
         return taken
 
-    def _start(self, updates: Sequence[Update], sink: ManySink, now: float) -> None:
+    def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
         deadline = updates[-1][2]
         if len(updates) > 1:
             ids = new_request_ids(len(updates))
             pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(ids, updates, strict=True)]
-            request = ManyUpdatesRequest(self._session.secret, pairs, sink, deadline)
+            request = BatchUpdateRequest(self._session.secret, pairs, sink, deadline)
             sink.begin(request)
             self._session.start(request, now)
             return

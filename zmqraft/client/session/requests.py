@@ -99,7 +99,7 @@ class SessionCounters:
     #: Dropped replies that could not be decoded or made no sense.
     malformed_replies: int = 0
     #: Requests sent again over the same connection.
-    repeated_requests: int = 0
+    retransmits: int = 0
     #: New connections after silence, to find the leader or to reach the one peer.
     searches: int = 0
     #: How often a leader was found.
@@ -255,7 +255,7 @@ class UpdateRequest(Request):
         )
 
 
-class ManySink(ResultSink, Protocol):
+class BatchSink(ResultSink, Protocol):
     """Gets the outcome of updates in one message. The result is the index of the last one; the others are before it."""
 
     def begin(self, request: Request, /) -> None:
@@ -265,7 +265,7 @@ class ManySink(ResultSink, Protocol):
         """Give each update a sink of its own, because now they are sent one by one. Return those that are wanted."""
 
 
-class ManyUpdatesRequest(UpdateRequest):
+class BatchUpdateRequest(UpdateRequest):
     """Updates: several updates in one message.
 
     If the leader does not know this message, or does not take the updates together, each gets a request of its own.
@@ -273,10 +273,10 @@ class ManyUpdatesRequest(UpdateRequest):
 
     __slots__ = ("_abandoned_count", "_count")
 
-    sink: ManySink
+    sink: BatchSink
 
     def __init__(
-        self, secret: bytes, updates: Sequence[tuple[bytes, bytes]], sink: ManySink, deadline: float = math.inf
+        self, secret: bytes, updates: Sequence[tuple[bytes, bytes]], sink: BatchSink, deadline: float = math.inf
     ) -> None:
         """``updates`` are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
         frames = Protocols.UPDATES.encode_request(UPDATES, secret, *pack_updates(updates))

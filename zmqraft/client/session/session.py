@@ -9,7 +9,7 @@ those for asyncio drive the same `ClientSession`:
 - Optionally, report what happens on the connection with `connected`, `refused` and `progressed`.
 - Send what `next_frames` returns, and then call `sent`. If the socket has no room, try again later.
 - Pass every message of the current connection to `receive`, and call `tick` no later than `next_time`.
-- While ``session.others`` contains urls, keep a connection to each. Send what `take_question` returns over them in
+- While ``session.others`` contains urls, keep a connection to each. Send what `take_poll` returns over them in
   rotation, and pass what they receive to `receive_hint`.
 
 Times are arguments, in seconds of any clock that never goes back. Sinks are called from within these methods.
@@ -285,7 +285,7 @@ class ClientSession:
         """Also ask these peers who leads."""
         self._peers.add_seeds(peers)
 
-    def look_for_leader(self, now: float) -> None:
+    def rediscover_leader(self, now: float) -> None:
         """Search again, because there may be a new leader, or the old one may be dead."""
         is_receiving = self._waiting and self._progress_at > max(self._heard_at, now - self._timeout_s)
         if self._phase is _Phase.READY and not is_receiving:
@@ -382,7 +382,7 @@ class ClientSession:
             return
         self.follow(info.leader_id, info.peers, now)
 
-    def take_question(self) -> list[bytes] | None:
+    def take_poll(self) -> list[bytes] | None:
         """Return the question to send to one of the `others`, if any, and forget it."""
         question, self._question = self._question, None
         return question
@@ -799,7 +799,7 @@ class ClientSession:
         self._question_at = now + self._question_interval_s
 
     def _repeat(self, request: Request, now: float) -> None:
-        self.counters.repeated_requests += 1
+        self.counters.retransmits += 1
         self._send_request(request, now)
 
     def _check(self, now: float) -> None:

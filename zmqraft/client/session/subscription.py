@@ -278,7 +278,7 @@ class Subscription(Feed):
             # Perhaps only the publisher is gone. So also fetch what the leader has, and ask for its url again.
             self._renew = True
             self._fetch_wanted = True
-            self._session.look_for_leader(now)
+            self._session.rediscover_leader(now)
             self._ask_url(now, now + _ANSWER_SILENCES * self._silence_s)
         elif self._session.ready and self._session.link != self._answered_link:
             self._ask_url(now, now + _ANSWER_SILENCES * self._silence_s)

@@ -249,7 +249,7 @@ class SimulatedConnection:
         while self._target and (frames := session.next_frames()) is not None:
             cluster.network.send(self._name, self._target, [*frames])
             session.sent()
-        if session.others and (question := session.take_question()) is not None:
+        if session.others and (question := session.take_poll()) is not None:
             # A DEALER would ask them in turn.
             cluster.network.send(
                 self._others, cluster.id_of(session.others[int(now * 1000) % len(session.others)]), question
