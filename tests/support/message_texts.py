@@ -67,7 +67,7 @@ def _reply_text(message_type: bytes, frames: Sequence[bytes]) -> str:
     return f"snapshot ok, term {term}"
 
 
-def answer_text(name: str, frames: Sequence[bytes]) -> str:
+def response_text(name: str, frames: Sequence[bytes]) -> str:
     """Format the reply to a client's request. ``name`` is "read at A", "change to AB", or the data of an update."""
     if name.startswith("read "):
         index, leader_id = Protocols.READ_INDEX.decode_response(frames)

@@ -50,7 +50,7 @@ RAFT = (
         "a refusal moves the next index below the match index",
         "13, 16",
         changed(Progress, "maybe_decrease", "max(wanted, self.match + 1)", "max(prev_index - 1, 1)"),
-        (f"{_OWN}::TestTwoAppendsUnderWay::test_what_is_lost_of_them_is_sent_again", {"lost": (0,)}),
+        (f"{_OWN}::TestPipelining::test_retransmits_lost_appends", {"lost": (0,)}),
     ),
     Mutant.of(
         "a refused vote states the old term",
@@ -113,7 +113,7 @@ RAFT = (
             changed(Raft, "_answer_pre_vote", "return not is_behind", "return True"),
             changed(Raft, "_hears_leader", "if self.is_leader:", "return False\n    if self.is_leader:"),
         ),
-        f"{_MEMBERSHIP}::test_a_removed_peer_that_never_heard_of_it_disturbs_nobody",
+        f"{_MEMBERSHIP}::test_removed_peer_does_not_disrupt_leader",
     ),
     Mutant.of(
         "elections begin without a pre-vote",
@@ -125,7 +125,7 @@ RAFT = (
         "a candidate with an older log wins the pre-vote",
         "33, 44",
         changed(Raft, "_answer_pre_vote", "return not is_behind", "return True"),
-        f"{_MEMBERSHIP}::TestStrangers::test_one_is_elected_although_another_stands_before_it_each_time",
+        f"{_MEMBERSHIP}::TestUnknownSenders::test_elects_new_member_despite_outdated_candidate",
     ),
     Mutant.of(
         "a peer with a newer log does not stand for election itself",
@@ -172,7 +172,7 @@ RAFT = (
         "a commit notice commits entries that were not compared",
         "10, W2",
         changed(Raft, "step_commit_notice", "self._verified_index", "self.log.last_index"),
-        f"{_OWN}::TestWhatAFollowerBelieves::test_only_what_the_leader_has_shown_is_committed",
+        f"{_OWN}::TestCommitNotice::test_commits_only_matched_entries",
     ),
     Mutant.of(
         "a new leader keeps the match indexes of an older term",
@@ -248,7 +248,7 @@ RAFT = (
         "a leader keeps sending to a follower that has lost its data",
         "28",
         changed(Raft, "_leave_alone", "progress.next = self.log.last_index + 1\n", "pass\n"),
-        f"{_REPLICATION}::test_a_follower_that_has_lost_its_data_is_not_asked_in_a_loop",
+        f"{_REPLICATION}::test_rolled_back_follower_gets_only_heartbeats",
     ),
     Mutant.of(
         "a follower that has lost its data counts for commits",
@@ -260,7 +260,7 @@ RAFT = (
         "a follower that has lost its data confirms reads",
         "28",
         changed(Progress, "maybe_decrease", "if prev_index <=", "self.read_acknowledged = read\n    if prev_index <="),
-        "simulation/engine/test_read_index.py::test_a_follower_that_has_lost_its_data_confirms_nothing",
+        "simulation/engine/test_read_index.py::test_rolled_back_follower_does_not_confirm_read",
     ),
     # --- snapshots ---
     Mutant.of(
@@ -272,7 +272,7 @@ RAFT = (
             "if self.log.term_at(index) == term:",
             "if self.log.term_at(index) is not None:",
         ),
-        (f"{_INSTALL}::test_a_log_that_does_not_match_gives_way", {"term": 1}),
+        (f"{_INSTALL}::test_snapshot_replaces_conflicting_log", {"term": 1}),
     ),
     Mutant.of(
         "a follower installs a snapshot below its commit index",
@@ -283,7 +283,7 @@ RAFT = (
             "SnapshotReply.HAVE if index <= self.commit_index else SnapshotReply.WANTED",
             "SnapshotReply.WANTED",
         ),
-        f"{_INSTALL}::test_an_older_snapshot_is_not_taken",
+        f"{_INSTALL}::test_ignores_stale_snapshot",
     ),
     Mutant.of(
         "after a snapshot without a configuration, a peer trusts its old one",
@@ -291,7 +291,7 @@ RAFT = (
         changed(
             Raft, "snapshot_installed", "self.is_configuration_known = False", "self.is_configuration_known = True"
         ),
-        f"{_INSTALL}::test_without_a_configuration_a_peer_stands_for_election_only_when_the_leader_confirms_its_own",
+        f"{_INSTALL}::test_campaigns_only_with_confirmed_configuration",
     ),
     # --- membership ---
     Mutant.of(

@@ -35,13 +35,13 @@ SERVER = (
             changed(Engine, "_receive", "self._steady_until = -math.inf", "pass"),
             changed(Engine, "_after_step", "self._steady_until = -math.inf", "pass"),
         ),
-        f"{_TURNS}::test_a_new_term_is_stored_before_the_reply",
+        f"{_TURNS}::test_persists_new_term_before_reply",
     ),
     Mutant.of(
         "turns are short whatever is due",
         "31",
         lambda: without(Engine, "_next_full_iteration", math.inf),
-        "simulation/engine/test_membership.py::test_the_same_request_again_is_the_same_change",
+        "simulation/engine/test_membership.py::test_retried_change_is_idempotent",
     ),
     Mutant.of(
         "a stored vote counts in a later term",
@@ -52,13 +52,13 @@ SERVER = (
             "current_term, voted_for = log.last_term, None",
             "current_term = log.last_term",
         ),
-        f"{_ELECTIONS}::test_a_term_below_the_logs_is_raised_and_its_vote_forgotten",
+        f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
     ),
     Mutant.of(
         "a stored term below that of the last entry is not raised",
         "20",
         changed(recovery, "open_raft", "if current_term < log.last_term:", "if False:"),
-        f"{_ELECTIONS}::test_a_term_below_the_logs_is_raised_and_its_vote_forgotten",
+        f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
     ),
     Mutant.of(
         "entries are applied before they are committed",
@@ -82,13 +82,13 @@ SERVER = (
             changed(Engine, "synced", "if sync is self._sync:", "if True:"),
             changed(Raft, "log_synced", "elif not self.is_leader or index > self.log.last_index:", "elif False:"),
         ),
-        f"{_SYNC}::test_a_sync_that_ends_after_its_leader_was_deposed_counts_for_nothing",
+        f"{_SYNC}::test_ignores_sync_completed_after_step_down",
     ),
     Mutant.of(
         "a leader with a hanging disk does not step down",
         "46",
         changed(Engine, "_check_sync", "if now >= self._sync_late_at and self._is_overtaken:", "if False:"),
-        f"{_SYNC}::test_a_leader_whose_disk_hangs_steps_down",
+        f"{_SYNC}::test_leader_steps_down_when_sync_hangs",
     ),
     # --- updates ---
     Mutant.of(
@@ -103,7 +103,7 @@ SERVER = (
                 "if True:\n        self._propose",
             ),
         ),
-        f"{_UPDATES}::test_an_update_that_came_with_the_end_of_leadership_is_not_stamped_with_a_later_term",
+        f"{_UPDATES}::test_queued_update_is_not_appended_in_later_term",
     ),
     Mutant.of(
         "repeated updates are not recognized",
@@ -112,7 +112,7 @@ SERVER = (
             changed(ClientRequests, "_new_intake", "self._log.request_index.find", "lambda request_id: None"),
             changed(ClientRequests, "_find_request", " or self._log.find_request(request_id)", ""),
         ),
-        f"{_UPDATES}::test_a_repeated_id_is_known_to_the_next_leader_and_after_restarts",
+        f"{_UPDATES}::test_deduplicates_across_restarts",
     ),
     Mutant.of(
         "many updates are acknowledged as if their entries were always consecutive",
@@ -120,7 +120,7 @@ SERVER = (
         changed(
             ClientRequests, "_request_updates", "[*map(self._find_request, ids)] != [*range(", "False and [*range("
         ),
-        f"{_UPDATES}::test_many_updates_that_are_not_at_consecutive_indexes_have_to_be_sent_one_by_one",
+        f"{_UPDATES}::test_rejects_batch_with_non_consecutive_indexes",
     ),
     Mutant.of(
         "a snapshot is installed without its request ids",
@@ -132,19 +132,19 @@ SERVER = (
             "parsed = parse_context(bytes(self._context))\n"
             "            context = SnapshotContext(parsed.peers, parsed.peers_index)",
         ),
-        f"{_INSTALL}::test_request_ids_travel_with_the_snapshot",
+        f"{_INSTALL}::test_snapshot_carries_request_ids",
     ),
     Mutant.of(
         "a forgotten request id is accepted after the clock was set back",
         "W21",
         changed(ClientRequests, "_acceptable_times", "index.forgotten_until), latest", "0), latest"),
-        f"{_UPDATES}::test_an_id_that_was_forgotten_stays_refused_when_the_clock_is_set_back",
+        f"{_UPDATES}::test_evicted_id_stays_rejected_after_clock_rollback",
     ),
     Mutant.of(
         "a repeated update is answered only on its first connection",
         "W22",
         changed(ClientRequests, "_await_entry", "self._waiting.add(index, identity, message_id, 0)", "pass"),
-        f"{_UPDATES}::test_a_repetition_before_the_commit_is_accepted_and_answered_on_its_own_route",
+        f"{_UPDATES}::test_retry_before_commit_moves_reply_to_new_route",
     ),
     Mutant.of(
         "a leader accepts any number of uncommitted updates",
@@ -153,7 +153,7 @@ SERVER = (
             changed(ClientRequests, "_reached_limit", "if len(self._waiting) >=", "if False and len(self._waiting) >="),
             changed(ClientRequests, "open_intake", "room_count=room_count", "room_count=1 << 20"),
         ),
-        f"{_UPDATES}::test_what_a_leader_without_a_majority_holds_is_bounded",
+        f"{_UPDATES}::test_uncommitted_updates_are_bounded",
     ),
     Mutant.of(
         "the secret is not checked",
@@ -236,13 +236,13 @@ SERVER = (
             changed(IncomingSnapshot, "take", "if chunk.offset != self._offset:", "if False:"),
             changed(InboundRpcs, "_handle", "if key == self._last[0]:", "if False:"),
         ),
-        f"{_INSTALL}::test_a_chunk_that_comes_twice_counts_once",
+        f"{_INSTALL}::test_duplicate_chunk_is_idempotent",
     ),
     Mutant.of(
         "a snapshot is assembled from the chunks of two leaders",
         "W5",
         changed(Chunk, "key", "(self.leader_id, self.term, self.index,", "(self.index,"),
-        f"{_INSTALL}::test_another_leader_begins_anew",
+        f"{_INSTALL}::test_new_leader_restarts_transfer",
     ),
     Mutant.of(
         "a snapshot is installed without its configuration",
@@ -251,7 +251,7 @@ SERVER = (
             changed(Engine, "_install", "if context.peers is not None:", "if False:"),
             changed(Raft, "snapshot_installed", "self.is_configuration_known = False", "pass"),
         ),
-        f"{_INSTALL}::test_the_configuration_travels_with_the_snapshot",
+        f"{_INSTALL}::test_snapshot_carries_configuration",
     ),
     Mutant.of(
         "a snapshot contains the newest configuration, not that of its index",

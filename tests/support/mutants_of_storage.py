@@ -51,7 +51,7 @@ STORAGE = (
         "writes continue after a failed one",
         "45, 47, W13, W14, W15",
         changed(FailStop, "fail", "self.failure = cause", "pass"),
-        f"{_SYNC}::TestFileLog::test_one_that_fails_is_the_end_of_the_log",
+        f"{_SYNC}::TestFileLog::test_failed_background_sync_is_fatal",
     ),
     Mutant.of(
         "a failed write is reported as a success",

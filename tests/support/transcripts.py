@@ -37,7 +37,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from support.invariants import Invariants
-from support.message_texts import answer_text, entry_text, letter, letters, message_text
+from support.message_texts import entry_text, letter, letters, message_text, response_text
 from support.scripted_cluster import Held, ScriptedCluster
 from support.virtual_cluster import SECRET, Peer
 from zmqraft import constants
@@ -211,7 +211,7 @@ class Transcript:
 
     def _do_change(self, name: str, members: str) -> None:
         with self._cluster.clock_of(self._peer(name)):
-            self._names[self._cluster.ask_change(self._peer(name).id, self._ids(members))] = f"change to {members}"
+            self._names[self._cluster.request_change(self._peer(name).id, self._ids(members))] = f"change to {members}"
 
     def _do_read(self, name: str) -> None:
         message_id = b"read %d" % len(self._names)
@@ -288,7 +288,7 @@ class Transcript:
         for request_id, replies in self._cluster.client_replies.items():
             for frames in replies[self._heard.get(request_id, 0) :]:
                 if request_id in self._names:
-                    self._say(f"client: {self._names[request_id]}: {answer_text(self._names[request_id], frames)}")
+                    self._say(f"client: {self._names[request_id]}: {response_text(self._names[request_id], frames)}")
             self._heard[request_id] = len(replies)
 
     def _show_message(self, held: Held, is_lost: bool) -> None:

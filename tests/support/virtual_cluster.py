@@ -368,7 +368,7 @@ class VirtualCluster(ClusterBase[Peer]):
     def _run_until_answered(self, request_id: bytes) -> None:
         self.run_until(lambda: self.result(request_id) not in (None, (True, ABSENT)))
 
-    def ask_change(self, peer_id: str, ids: Iterable[str], request_id: bytes | None = None) -> bytes:
+    def request_change(self, peer_id: str, ids: Iterable[str], request_id: bytes | None = None) -> bytes:
         """Ask a peer to change the members, and return the request id. `change_result` returns the reply."""
         request_id = request_id or new_request_id(self.wall)
         value = [[each, url_of(each)] for each in ids]
@@ -390,7 +390,7 @@ class VirtualCluster(ClusterBase[Peer]):
         request_id = new_request_id(self.wall)
         for _ in range(20):
             self.client_replies.pop(request_id, None)
-            self.ask_change(self.leader().id, ids, request_id)
+            self.request_change(self.leader().id, ids, request_id)
             self.run_until(lambda: self.change_result(request_id) not in (None, (CONFIG_ACCEPTED, ABSENT)))
             if (index := self.changed(request_id)) is not None:
                 return index

@@ -51,7 +51,7 @@ def ask(peer: Peer, protocol: Any, *values: object) -> Any:
 
 
 class TestBootstrap:
-    def test_it_needs_every_listed_peer_once(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_requires_every_listed_peer_once(self, caplog: pytest.LogCaptureFixture) -> None:
         cluster = empty_cluster()
         cluster.start("1", "2")
         cluster.run(20.0)
@@ -64,7 +64,7 @@ class TestBootstrap:
         cluster.start("1", "2")
         cluster.commit(b"second")
 
-    def test_it_needs_the_same_list_everywhere(self) -> None:
+    def test_requires_identical_peer_lists(self) -> None:
         cluster = empty_cluster(5)
         for peer_id in "12":
             cluster.peers[peer_id].configured = list("123")
@@ -76,13 +76,13 @@ class TestBootstrap:
             restart(cluster.peers[peer_id], listing="12345")
         cluster.commit(b"first")
 
-    def test_a_slow_founder_needs_no_recovery(self) -> None:
+    def test_slow_founder_skips_recovery(self) -> None:
         cluster = empty_cluster()
         cluster.cut = {("2", "3"), ("3", "2")}
         cluster.start()
         cluster.commit(b"first")
 
-    def test_an_old_report_does_not_prove_that_a_peer_is_still_empty(self) -> None:
+    def test_stale_report_does_not_prove_empty_log(self) -> None:
         """1 sees 3 empty. Then 2 and 3 commit, 2 loses its disk, and only now 1 sees 2, empty."""
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()
@@ -99,12 +99,12 @@ class TestBootstrap:
         restart(three)
         cluster.run_until(lambda: all(data(peer) == [b"sold"] for peer in cluster.alive))
 
-    def test_the_same_list_makes_another_cluster(self) -> None:
+    def test_cluster_id_is_unique_per_bootstrap(self) -> None:
         ids = [{peer.running.cluster_id for peer in running(seed=seed)[1]} for seed in (1, 2)]
         assert [len(each - {None}) for each in ids] == [1, 1]
         assert ids[0] != ids[1]
 
-    def test_an_operator_can_leave_out_a_minority_once(self) -> None:
+    def test_override_omits_minority_once(self) -> None:
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()
         cluster.start("1")
@@ -132,7 +132,7 @@ class TestBootstrap:
 
 
 class TestRecovery:
-    def test_an_acknowledged_write_survives_a_wiped_disk(self) -> None:
+    def test_acknowledged_write_survives_disk_wipe(self) -> None:
         cluster, (a, b, c) = running()
         cluster.crash(c.id)
         cluster.commit(b"sold")
@@ -150,7 +150,7 @@ class TestRecovery:
         cluster.run_until(lambda: data(b) == data(c) == [b"first", b"sold", b"later"])
 
     @pytest.mark.parametrize("compacts", [False, True])
-    def test_all_disks_can_be_replaced_one_after_another(self, compacts: bool) -> None:
+    def test_rolling_disk_replacement(self, compacts: bool) -> None:
         cluster, peers = running()
         cluster_id = peers[0].running.cluster_id
         for peer in peers:
@@ -163,7 +163,7 @@ class TestRecovery:
         assert [data(peer) for peer in peers] == [[b"first", b"more", b"more", b"more"]] * 3
         assert {peer.running.cluster_id for peer in peers} == {cluster_id}
 
-    def test_it_needs_every_other_member_even_after_a_restart(self) -> None:
+    def test_requires_all_other_members_across_restarts(self) -> None:
         cluster, (_, wiped, down, *_) = running(5)
         cluster.crash(down.id)
         for is_wiped in (True, False):
@@ -174,14 +174,14 @@ class TestRecovery:
         cluster.change(set(cluster.ids) - {down.id})
         cluster.run_until(lambda: wiped.role == "follower")
 
-    def test_the_vote_of_the_current_term_is_spent(self) -> None:
+    def test_does_not_vote_in_admission_term(self) -> None:
         cluster, (leader, wiped, other) = running()
         restart(wiped, wiped=True)
         cluster.run_until(lambda: wiped.role == "follower")
         restart(wiped)
         assert ask(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
 
-    def test_it_copies_entries_that_are_not_committed_yet(self) -> None:
+    def test_waits_for_uncommitted_entries(self) -> None:
         """The leader still counts the acknowledgment of the lost disk."""
         cluster, (leader, wiped, *others) = running(5, election_timeout_min=5000, election_timeout_max=6000)
         cluster.cut = {(leader.id, other.id) for other in others}
@@ -194,26 +194,26 @@ class TestRecovery:
         cluster.run_until(lambda: wiped.role == "follower")
         assert data(wiped) == [b"first", b"pending"]
 
-    def test_the_members_are_those_of_the_cluster_and_not_of_the_list(self) -> None:
+    def test_cluster_configuration_overrides_peer_list(self) -> None:
         cluster, (_, wiped, _) = running()
         for is_wiped in (True, False):
             restart(wiped, wiped=is_wiped, listing="12345")
             cluster.run_until(lambda: wiped.role == "follower")
             assert wiped.members == "123"
 
-    def test_no_change_makes_a_quorum_depend_on_a_recovering_member(self) -> None:
+    def test_rejects_change_that_needs_recovering_member(self) -> None:
         cluster, (leader, wiped, other) = running()
         cluster.cut = {(wiped.id, other.id)}
         restart(wiped, wiped=True)
         cluster.run(1.0)
-        request_id = cluster.ask_change(leader.id, [leader.id, wiped.id])
+        request_id = cluster.request_change(leader.id, [leader.id, wiped.id])
         cluster.run(15.0)
         assert cluster.change_result(request_id)[0] == constants.CONFIG_BAD
         cluster.commit(b"still available")
 
 
 class TestGrowth:
-    def test_editing_the_list_grows_a_cluster(self) -> None:
+    def test_extended_peer_list_grows_cluster(self) -> None:
         cluster, (one,) = running(1)
         new = [cluster.add(peer_id, "123") for peer_id in "23"]
         cluster.start("2", "3")
@@ -225,7 +225,7 @@ class TestGrowth:
         cluster.commit(b"second")
         assert data(cluster.leader()) == [b"first", b"second"]
 
-    def test_a_promotion_that_was_truncated_is_repeated(self) -> None:
+    def test_retries_truncated_promotion(self) -> None:
         cluster, peers = running()
         for peer in peers:
             restart(peer, listing="1234")
@@ -239,14 +239,14 @@ class TestGrowth:
         cluster.heal()
         cluster.run_until(lambda: all(peer.members == "1234" for peer in cluster.alive), 5.0)
 
-    def test_a_list_neither_removes_members_nor_adds_absent_peers(self) -> None:
+    def test_peer_list_never_removes_or_adds_absent_peers(self) -> None:
         cluster, peers = running()
         for peer in peers:
             restart(peer, listing=f"{peer.id}45")
         cluster.run(20.0)
         assert cluster.leader().members == "123"
 
-    def test_a_removed_peer_stays_out_until_an_operator_adds_it(self) -> None:
+    def test_removed_peer_is_not_promoted_again(self) -> None:
         """In the end, no log has the removal, and no disk is left that has seen it."""
         cluster, (*members, removed) = running(4)
         cluster.change(peer.id for peer in members)
@@ -265,22 +265,22 @@ class TestGrowth:
         cluster.change("1234")
         cluster.run_until(lambda: removed.role == "follower")
 
-    def test_a_new_peer_joins_while_a_member_is_dead(self) -> None:
+    def test_joins_while_member_is_down(self) -> None:
         """The change is requested before the new peer runs, and a quorum will need that peer."""
         cluster, (leader, _, dead) = running()
         cluster.crash(dead.id)
         cluster.add("4", "123")
-        request_id = cluster.ask_change(leader.id, "1234")
+        request_id = cluster.request_change(leader.id, "1234")
         cluster.run(4.0)
         assert cluster.change_result(request_id) == (constants.CONFIG_ACCEPTED, ABSENT)
         cluster.commit(b"still available")
         cluster.start("4")
         cluster.run_until(lambda: cluster.changed(request_id))
 
-    def test_a_truncated_change_does_not_fall_back_to_an_edited_list(self) -> None:
+    def test_truncated_change_ignores_edited_peer_list(self) -> None:
         cluster, (leader, *others) = running()
         cluster.partition(peer.id for peer in others)
-        cluster.ask_change(leader.id, [leader.id, others[0].id])
+        cluster.request_change(leader.id, [leader.id, others[0].id])
         cluster.run(2.0)
         assert " " in leader.members
         restart(leader, listing="12345")

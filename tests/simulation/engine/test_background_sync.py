@@ -29,7 +29,7 @@ def entries(first: int, last: int, term: int = 1) -> EntryBatch:
     )
 
 
-def test_entries_travel_while_the_leader_syncs_and_are_acknowledged_behind_it(sync_s: float) -> None:
+def test_replicates_during_sync_and_acknowledges_after(sync_s: float) -> None:
     """An entry is acknowledged only when it is on the leader's disk too, even if both followers have it.
 
     See docs/faults.md, "Invariants", 4.
@@ -50,7 +50,7 @@ def test_entries_travel_while_the_leader_syncs_and_are_acknowledged_behind_it(sy
     assert cluster.now - began == pytest.approx(sync_s, abs=4 * cluster.delay)
 
 
-def test_a_leader_alone_acknowledges_only_what_is_synced(sync_s: float) -> None:
+def test_single_node_acknowledges_only_synced_entries(sync_s: float) -> None:
     """See docs/faults.md, row 19."""
     cluster = VirtualCluster(1)
     cluster.start()
@@ -66,7 +66,7 @@ def test_a_leader_alone_acknowledges_only_what_is_synced(sync_s: float) -> None:
     assert [entry for entry in leader.entries() if entry.is_state] == []
 
 
-def test_what_comes_during_a_sync_is_the_next_one(sync_s: float) -> None:
+def test_entries_appended_during_sync_wait_for_next_sync(sync_s: float) -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     leader = cluster.leader()
@@ -81,7 +81,7 @@ def test_what_comes_during_a_sync_is_the_next_one(sync_s: float) -> None:
     assert cluster.committed(second) == 3
 
 
-def test_a_sync_that_ends_after_its_leader_was_deposed_counts_for_nothing(sync_s: float) -> None:
+def test_ignores_sync_completed_after_step_down(sync_s: float) -> None:
     """The entries that it covered may have been truncated and overwritten (docs/faults.md, row 15)."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -104,7 +104,7 @@ def test_a_sync_that_ends_after_its_leader_was_deposed_counts_for_nothing(sync_s
         raft.log_synced(synced)
 
 
-def test_a_leader_whose_disk_hangs_steps_down(sync_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_steps_down_when_sync_hangs(sync_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Heartbeats alone must not keep it in office (docs/faults.md, row 46)."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -120,7 +120,7 @@ def test_a_leader_whose_disk_hangs_steps_down(sync_s: float, monkeypatch: pytest
 
 
 class TestFileLog:
-    def test_one_that_fails_is_the_end_of_the_log(self, tmp_path: Path) -> None:
+    def test_failed_background_sync_is_fatal(self, tmp_path: Path) -> None:
         """After a failed sync, no change may succeed (docs/faults.md, rows 45, W13 and W15)."""
 
         class FailingFileSystem(OsFileSystem):
@@ -149,7 +149,7 @@ class TestFileLog:
         log.close()
 
 
-def test_a_sync_that_is_reported_in_the_turn_in_which_its_leader_is_deposed_counts_for_nothing(sync_s: float) -> None:
+def test_ignores_sync_completed_in_step_down_iteration(sync_s: float) -> None:
     """The host may report what has arrived in any order."""
     cluster = VirtualCluster(3)
     cluster.start()

@@ -42,7 +42,7 @@ def refused(cluster: VirtualCluster) -> str:
     return reasons[-1]
 
 
-def test_a_leader_that_is_short_of_room_lets_another_one_lead() -> None:
+def test_leader_low_on_space_transfers_leadership() -> None:
     cluster, leader = started(3)
     set_room([leader], is_there=False)
     cluster.run_until(lambda: leader.role == "follower")
@@ -56,9 +56,7 @@ def test_a_leader_that_is_short_of_room_lets_another_one_lead() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_a_cluster_without_room_refuses_updates_until_there_is_some(
-    size: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_full_cluster_rejects_updates_until_space_is_freed(size: int, caplog: pytest.LogCaptureFixture) -> None:
     cluster, _ = started(size)
     set_room(cluster.peers.values(), is_there=False)
     assert "1 KiB is free" in refused(cluster)
@@ -80,7 +78,7 @@ def test_a_cluster_without_room_refuses_updates_until_there_is_some(
         ]
 
 
-def test_a_leader_with_room_needs_a_majority_with_room() -> None:
+def test_updates_require_majority_with_free_space() -> None:
     cluster, leader = started(3)
     one, other = (peer for peer in cluster.peers.values() if peer is not leader)
     set_room([one], is_there=False)

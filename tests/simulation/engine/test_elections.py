@@ -24,7 +24,7 @@ def vote_replies(cluster: VirtualCluster, message_id: int) -> list[tuple[int, bo
     return [Protocols.REQUEST_VOTE.decode_response(frames) for frames in replies]  # type: ignore[misc]
 
 
-def test_a_peer_alone_leads_at_once_in_the_next_term_and_stores_it() -> None:
+def test_single_node_elects_itself_immediately() -> None:
     """See docs/protocol.md, "Elections and commits", 7."""
     cluster = VirtualCluster(1)
     cluster.peers["1"].persistence.update_vote(4, None)
@@ -36,7 +36,7 @@ def test_a_peer_alone_leads_at_once_in_the_next_term_and_stores_it() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_new_leader_comes_within_an_election_timeout(size: int) -> None:
+def test_failover_takes_one_election_timeout(size: int) -> None:
     """Neither the pre-vote nor pending updates may cost another election timeout."""
     durations = []
     for seed in range(25):
@@ -54,7 +54,7 @@ def test_a_new_leader_comes_within_an_election_timeout(size: int) -> None:
     assert median(durations) < 0.25
 
 
-def test_a_vote_is_on_disk_before_it_is_told() -> None:
+def test_persists_vote_before_reply() -> None:
     """No reply may leave before the vote is on disk, not even the reply to a repeated request.
 
     See docs/faults.md, row W1.
@@ -75,7 +75,7 @@ def test_a_vote_is_on_disk_before_it_is_told() -> None:
     assert len(peer.running.take_replies()) == 2
 
 
-def test_a_vote_that_cannot_be_stored_is_not_told() -> None:
+def test_no_vote_reply_after_failed_write() -> None:
     """A peer responds only after updating stable storage (figure 2), so after a failed write it does not respond."""
     cluster = VirtualCluster(3)
     cluster.start("1")
@@ -88,7 +88,7 @@ def test_a_vote_that_cannot_be_stored_is_not_told() -> None:
     assert "the disk is gone" in str(peer.failure)
 
 
-def test_a_candidate_who_is_told_not_now_asks_again() -> None:
+def test_candidate_retries_rejected_vote_request() -> None:
     """A voter refuses while it hears another leader.
 
     The candidate asks again, because that leader may be gone by then.
@@ -117,7 +117,7 @@ def hold_up(cluster: VirtualCluster, *ids: str, seconds: float) -> None:
         cluster.peers[peer_id].paused_until = cluster.now + seconds
 
 
-def test_a_machine_that_is_held_up_keeps_its_leader() -> None:
+def test_cluster_wide_stall_keeps_leader() -> None:
     """Time in which a peer did not run is no silence of the others."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -130,7 +130,7 @@ def test_a_machine_that_is_held_up_keeps_its_leader() -> None:
             assert (cluster.leaders, leader.term) == ([leader], term), (seconds, step)
 
 
-def test_a_follower_that_is_held_up_listens_before_it_stands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_follower_drains_inbox_before_campaigning(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its thread finds no message and then has to wait for the interpreter, while messages of the leader arrive."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -148,7 +148,7 @@ def test_a_follower_that_is_held_up_listens_before_it_stands(monkeypatch: pytest
     assert [message for _, _, message in cluster.sent if message[1] == REQUEST_VOTE] == []
 
 
-def test_a_peer_that_is_always_held_up_still_notices_the_loss_of_its_leader() -> None:
+def test_detects_leader_loss_despite_repeated_stalls() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     leader = cluster.leader()
@@ -160,7 +160,7 @@ def test_a_peer_that_is_always_held_up_still_notices_the_loss_of_its_leader() ->
     assert [peer for peer in others if peer.role == "leader"]
 
 
-def test_the_majority_is_looked_for_with_heartbeats() -> None:
+def test_quorum_check_coincides_with_heartbeats() -> None:
     """Checking for a majority takes no extra turns: an idle leader wakes up only for its heartbeats."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -181,7 +181,7 @@ def test_the_majority_is_looked_for_with_heartbeats() -> None:
     assert raft.is_leader
 
 
-def test_the_first_election_timeout_after_the_start_is_longer() -> None:
+def test_first_election_timeout_is_longer() -> None:
     """Election timeouts are 200 to 300 ms, and the first one is 300 ms longer.
 
     See docs/protocol.md, "Elections and commits", 6.
@@ -195,7 +195,7 @@ def test_the_first_election_timeout_after_the_start_is_longer() -> None:
         assert 0.2 <= raft.next_deadline(cluster.now) - cluster.now <= 0.3
 
 
-def test_a_term_below_the_logs_is_raised_and_its_vote_forgotten() -> None:
+def test_startup_raises_term_to_log_term_and_clears_vote() -> None:
     """See docs/protocol.md, "On start", and docs/faults.md, row W27."""
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(1, 4, term=4)
@@ -209,7 +209,7 @@ def test_a_term_below_the_logs_is_raised_and_its_vote_forgotten() -> None:
 
 
 @pytest.mark.parametrize("term", [2**52, 2**53 - 1])
-def test_one_message_does_not_use_up_the_terms(term: int) -> None:
+def test_forged_vote_request_cannot_exhaust_terms(term: int) -> None:
     """A peer in the highest possible term could never start another election, not even after a restart."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -227,7 +227,7 @@ def test_one_message_does_not_use_up_the_terms(term: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("high", ["1", "12", "23"])
-def test_peers_that_a_message_has_led_far_away_are_followed(high: str, seed: int) -> None:
+def test_converges_on_very_high_term(high: str, seed: int) -> None:
     """Peers in very high terms and peers in low ones must find a common term again.
 
     Otherwise they would ignore each other's messages forever.
@@ -241,7 +241,7 @@ def test_peers_that_a_message_has_led_far_away_are_followed(high: str, seed: int
     assert cluster.leader().term > 2**52
 
 
-def test_a_leader_far_below_makes_way_for_those_whom_a_message_has_led_away() -> None:
+def test_leader_steps_down_for_very_high_term() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     cluster.commit(b"before")
@@ -255,7 +255,7 @@ def test_a_leader_far_below_makes_way_for_those_whom_a_message_has_led_away() ->
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_peers_whom_messages_have_led_far_apart_find_a_common_term(restarts: bool) -> None:
+def test_converges_after_forged_terms(restarts: bool) -> None:
     """Anybody who knows the secret can send appends with terms from 2^52 on.
 
     The first peer gets one, the second three, and the third five.
@@ -294,7 +294,7 @@ class TestReasons:
         leader_id = cluster.leader().id
         return cluster, leader_id, [peer_id for peer_id in cluster.ids if peer_id != leader_id]
 
-    def test_the_leader_falls_silent(self) -> None:
+    def test_heartbeat_timeout(self) -> None:
         cluster, old, others = self.started()
         cluster.crash(old)
         new = cluster.leader().id
@@ -303,13 +303,13 @@ class TestReasons:
         assert self.reasons(cluster, new, 2) == [(None, silence), (new, silence)]
         assert self.reasons(cluster, *{*others} - {new}, 1) == [(new, silence)]
 
-    def test_a_leader_loses_its_majority(self) -> None:
+    def test_leader_loses_quorum(self) -> None:
         cluster, old, others = self.started()
         cluster.partition([old], others)
         cluster.run(1.0)
         assert self.reasons(cluster, old, 1) == [(None, f"no majority has answered {old} for some ms")]
 
-    def test_a_leader_hands_over(self) -> None:
+    def test_transferred_leadership(self) -> None:
         cluster, old, _ = self.started()
         cluster.transfer(None)
         cluster.run_until(lambda: cluster.leader().id != old)
@@ -317,14 +317,14 @@ class TestReasons:
         cluster.commit(b"after")
         assert {self.reasons(cluster, peer_id, 1)[0] for peer_id in cluster.ids} == {(new, "test")}
 
-    def test_a_peer_was_not_asked(self) -> None:
+    def test_unknown_after_restart(self) -> None:
         cluster, leader_id, (away, _) = self.started()
         cluster.crash(away)
         cluster.start(away)
         cluster.run(1.0)
         assert self.reasons(cluster, away, 1) == [(leader_id, f"the reason is not known to {away}")]
 
-    def test_a_reason_from_outside_cannot_spoil_the_log(self) -> None:
+    def test_sanitizes_remote_reason(self) -> None:
         cluster, _, (one, other) = self.started()
         term = cluster.peers[one].term + 1
         vote = (b"?", SECRET, other, term, 99, term, False, b"", "\x1b[2J\n" * 1000)

@@ -58,29 +58,29 @@ class Server:
         return status, last_index, len(rest)
 
 
-def test_everything_in_one_reply_when_it_fits() -> None:
+def test_small_range_fits_one_reply() -> None:
     server = Server([10] * 7)
     assert server.request(0) == [(LAST, 7, 7)]
     assert len(server.streams) == 0
 
 
-def test_at_most_count_entries() -> None:
+def test_count_limits_entries() -> None:
     server = Server([10] * 7)
     assert server.request(3, 2) == [(LAST, 5, 2)]
     assert server.request(3, 99) == [(LAST, 7, 4)]
 
 
 @pytest.mark.parametrize("previous", [7, 8, 700])
-def test_nothing_to_send_gives_the_last_applied_index(previous: int) -> None:
+def test_empty_range_returns_last_applied(previous: int) -> None:
     assert Server([10] * 7).request(previous) == [(LAST, 7, 0)]
 
 
-def test_at_most_4096_entries_in_a_reply() -> None:
+def test_reply_has_at_most_4096_entries() -> None:
     server = Server([1] * 5000, peer_msg_data_size=10_000_000, request_entries_entry_size_limit_pipeline=10_000_000)
     assert server.request(0) == [(MORE, 4096, 4096), (LAST, 5000, 904)]
 
 
-def test_five_replies_unasked_then_one_for_each_acknowledgement() -> None:
+def test_window_is_five_replies() -> None:
     server = Server([20_000] * 30)
     assert server.request(0) == [(MORE, index, 3) for index in (3, 6, 9, 12, 15)]
     assert server.request(3) == [(MORE, 18, 3)]
@@ -95,14 +95,14 @@ def test_five_replies_unasked_then_one_for_each_acknowledgement() -> None:
     assert len(server.streams) == 0
 
 
-def test_count_0_stops_a_stream() -> None:
+def test_count_zero_cancels_stream() -> None:
     server = Server([20_000] * 30)
     server.request(0)
     assert server.request(3, 0) == []
     assert len(server.streams) == 0
 
 
-def test_what_fits_no_acknowledgement_starts_anew() -> None:
+def test_unexpected_acknowledgement_restarts_stream() -> None:
     server = Server([20_000] * 30)
     first = server.request(0)
     assert server.request(0) == first
@@ -110,27 +110,27 @@ def test_what_fits_no_acknowledgement_starts_anew() -> None:
     assert len(server.streams) == 1
 
 
-def test_an_acknowledgement_of_another_route_is_a_stream_of_its_own() -> None:
+def test_streams_are_keyed_by_route() -> None:
     server = Server([20_000] * 30)
     server.request(0)
     assert len(list(server.raw(3, None, None, (b"another", b"\1")))) == 5
     assert len(server.streams) == 2
 
 
-def test_what_is_applied_later_is_not_part_of_the_stream() -> None:
+def test_stream_excludes_entries_applied_later() -> None:
     server = Server([30_000] * 12)
     assert len(server.request(0)) == 5
     server.log.append(entries(13, [10] * 5))
     assert server.request(2) == [(LAST, 12, 2)]
 
 
-def test_an_entry_above_the_limit_is_sent_alone_and_without_others_behind_it() -> None:
+def test_oversized_entry_disables_pipelining() -> None:
     server = Server([100_000] * 4)
     assert server.request(0) == [(MORE, 1, 1)]
     assert server.request(1) == [(MORE, 2, 1)]
 
 
-def test_an_idle_stream_is_dropped_after_5_s() -> None:
+def test_idle_stream_expires() -> None:
     server = Server([20_000] * 30)
     server.request(0)
     server.now = 4.0
@@ -142,7 +142,7 @@ def test_an_idle_stream_is_dropped_after_5_s() -> None:
     assert len(server.streams) == 0
 
 
-def test_more_streams_than_allowed_are_ignored() -> None:
+def test_ignores_streams_over_limit() -> None:
     server = Server([20_000] * 30, request_entries_high_watermak=3)
     for number in range(3):
         assert len(list(server.raw(0, None, None, (b"%d" % number, b"\1")))) == 5
@@ -152,7 +152,7 @@ def test_more_streams_than_allowed_are_ignored() -> None:
     assert len(server.request(0)) == 5
 
 
-def test_everybody_is_told_when_leadership_is_lost() -> None:
+def test_leadership_loss_redirects_streams() -> None:
     server = Server([20_000] * 30)
     server.request(0)
     (reply,) = server.streams.refuse_all("2")
@@ -170,9 +170,7 @@ def test_everybody_is_told_when_leadership_is_lost() -> None:
         ({b"another": TOTAL_SIZE_MAX}, False),
     ],
 )
-def test_a_stream_waits_for_its_client_to_read(
-    unread: dict[bytes, int], goes_on: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unread_replies_pause_stream(unread: dict[bytes, int], goes_on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even a stream of a single reply waits, although it needs no acknowledgement."""
     monkeypatch.setattr(entry_streams, "ITERATION_SIZE_MAX", 2 * TOTAL_SIZE_MAX)
     server = Server([10] * 7)
@@ -191,7 +189,7 @@ def test_a_stream_waits_for_its_client_to_read(
     assert len(server.streams) == 0
 
 
-def test_replies_to_many_requests_are_spread_over_several_turns() -> None:
+def test_spreads_replies_over_iterations() -> None:
     """Reading 48 MiB at once would hold up the heartbeats of a leader."""
     size = 1024 * 1024
     server = Server([size])
@@ -205,7 +203,7 @@ def test_replies_to_many_requests_are_spread_over_several_turns() -> None:
     assert turns == [ITERATION_SIZE_MAX // size] * 6
 
 
-def test_streams_that_go_on_do_not_keep_those_that_wait_from_their_turn() -> None:
+def test_active_streams_do_not_starve_paused_ones() -> None:
     """Otherwise, two fast clients could read the whole log before any other gets an entry."""
     size = 1024 * 1024
     server = Server([size] * 10)
@@ -235,7 +233,7 @@ class TestSnapshot:
     def chunk(self, number: int) -> tuple[object, ...]:
         return SNAPSHOT, 20, 100 * number, 350, 3, self.CHUNKS[number]
 
-    def test_two_chunks_unasked_then_one_for_each_acknowledgement_then_the_entries(self) -> None:
+    def test_window_is_two_chunks(self) -> None:
         server = self.server()
         assert server.request(5) == [self.chunk(0), self.chunk(1)]
         assert server.request(5, None, 100) == [self.chunk(2)]
@@ -244,7 +242,7 @@ class TestSnapshot:
         assert server.request(20) == [(LAST, 22, 2)]
         assert len(server.streams) == 0
 
-    def test_the_count_is_for_entries(self) -> None:
+    def test_count_excludes_chunks(self) -> None:
         server = self.server()
         assert server.request(5, 1) == [self.chunk(0), self.chunk(1)]
         server.request(5, 1, 100)
@@ -252,24 +250,24 @@ class TestSnapshot:
         server.request(5, 1, 300)
         assert server.request(20, 1) == [(LAST, 21, 1)]
 
-    def test_may_start_at_an_offset(self) -> None:
+    def test_resumes_at_offset(self) -> None:
         assert self.server().request(5, None, 100) == [self.chunk(1), self.chunk(2)]
 
-    def test_an_offset_beyond_the_end_gives_one_empty_chunk_at_the_end(self) -> None:
+    def test_offset_past_end_yields_empty_chunk(self) -> None:
         server = self.server()
         assert server.request(5, None, 999) == [(SNAPSHOT, 20, 350, 350, 3, b"")]
         assert server.request(20) == [(LAST, 22, 2)]
 
-    def test_an_empty_snapshot_is_one_empty_chunk(self) -> None:
+    def test_empty_snapshot_yields_empty_chunk(self) -> None:
         server = Server([10] * 2, MemorySnapshot(20, 3, b""))
         assert server.request(0) == [(SNAPSHOT, 20, 0, 0, 3, b"")]
         assert server.request(20) == [(LAST, 22, 2)]
 
-    def test_just_above_the_snapshot_only_entries_come(self) -> None:
+    def test_request_at_snapshot_index_skips_snapshot(self) -> None:
         assert self.server().request(20) == [(LAST, 22, 2)]
 
 
-def test_a_connection_has_a_few_streams_and_others_have_theirs() -> None:
+def test_limits_streams_per_connection() -> None:
     """A client that starts many streams and never reads must not fill the server's memory."""
     server = Server([2_000] * 30, peer_msg_data_size=6_500)
     routes = [(b"greedy", number.to_bytes(2, "big")) for number in range(1000)]
@@ -301,7 +299,7 @@ def test_a_connection_has_a_few_streams_and_others_have_theirs() -> None:
 
 
 @pytest.mark.parametrize(("is_zmqraft", "least_replies"), [(False, 30), (True, 8)])
-def test_a_whole_log_arrives_packed_or_not(is_zmqraft: bool, least_replies: int) -> None:
+def test_streams_whole_log(is_zmqraft: bool, least_replies: int) -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     leader = cluster.leader()

@@ -49,7 +49,7 @@ class Follower:
         return self.peer.running.raft.commit_index
 
 
-def test_a_commit_is_told_at_once_without_a_request(sync_s: float | None) -> None:
+def test_commit_notice_is_sent_immediately(sync_s: float | None) -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     leader = cluster.leader()
@@ -65,7 +65,7 @@ def test_a_commit_is_told_at_once_without_a_request(sync_s: float | None) -> Non
     assert len(carried) == 2
 
 
-def test_an_update_does_not_wait_for_the_reply_to_a_notice() -> None:
+def test_commit_notice_does_not_delay_next_update() -> None:
     """A notice has no reply, so it does not count as a pending request."""
     cluster = VirtualCluster(3, delay=0.01)
     cluster.start()
@@ -84,7 +84,7 @@ def appends_to(cluster: VirtualCluster, target: str) -> list[list[bytes]]:
     return [frames for _, to, frames in cluster.sent if to == target and frames[1] == b"+"]
 
 
-class TestTwoAppendsUnderWay:
+class TestPipelining:
     """A leader sends one of our peers the next batch while the peer still syncs the previous one."""
 
     @staticmethod
@@ -98,7 +98,7 @@ class TestTwoAppendsUnderWay:
         del cluster.sent[:]
         return cluster, leader.id, next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
 
-    def test_the_second_does_not_wait_for_the_first_but_a_third_does(self, sync_s: float | None) -> None:
+    def test_window_is_two_appends(self, sync_s: float | None) -> None:
         cluster, leader, other = self.cluster()
         for number in range(4):
             cluster.update(leader, b"%d" % number)
@@ -108,7 +108,7 @@ class TestTwoAppendsUnderWay:
         assert [len(frames) - 8 for frames in appends_to(cluster, other)][:3] == [1, 1, 2]
         assert [len(peer.applied) for peer in cluster.peers.values()] == [6, 6, 6]
 
-    def test_zmq_raft_gets_one_at_a_time(self) -> None:
+    def test_window_is_one_append_for_zmq_raft(self) -> None:
         """Peers of zmq-raft may get only one request at a time (docs/protocol.md, "Followers of zmq-raft")."""
         cluster = VirtualCluster(3, delay=0.01)
         cluster.foreign = set(cluster.ids)
@@ -124,7 +124,7 @@ class TestTwoAppendsUnderWay:
             assert len(appends_to(cluster, target)) == (target != leader.id)
 
     @pytest.mark.parametrize("lost", [(0,), (1,), (0, 1)])
-    def test_what_is_lost_of_them_is_sent_again(self, lost: tuple[int, ...]) -> None:
+    def test_retransmits_lost_appends(self, lost: tuple[int, ...]) -> None:
         """If the second append is refused, the leader must not go back below the acknowledged entries.
 
         See docs/faults.md, rows 13 and 16.
@@ -155,7 +155,7 @@ class TestTwoAppendsUnderWay:
         assert all(prev_index >= match for prev_index, match in previous)
         assert [peer.id for peer in cluster.leaders] == [leader]
 
-    def test_replies_that_come_after_their_requests_were_given_up_count_for_nothing(self) -> None:
+    def test_ignores_replies_to_abandoned_appends(self) -> None:
         cluster, leader, other = self.cluster(election_timeout_min=2000, election_timeout_max=3000)
         raft = cluster.peers[leader].running.raft
         cluster.update(leader, b"second")
@@ -177,7 +177,7 @@ class TestTwoAppendsUnderWay:
         assert progress.match == 4
 
 
-def test_zmq_raft_gets_no_notices() -> None:
+def test_zmq_raft_gets_no_commit_notices() -> None:
     cluster = VirtualCluster(3)
     cluster.foreign = set(cluster.ids)
     cluster.start()
@@ -188,7 +188,7 @@ def test_zmq_raft_gets_no_notices() -> None:
     assert {peer.running.raft.commit_index for peer in cluster.peers.values()} == {6}
 
 
-def test_a_notice_that_is_lost_is_made_up_for_by_the_next_heartbeat() -> None:
+def test_heartbeat_replaces_lost_commit_notice() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     leader = cluster.leader()
@@ -205,8 +205,8 @@ def test_a_notice_that_is_lost_is_made_up_for_by_the_next_heartbeat() -> None:
     assert {peer.running.raft.commit_index for peer in cluster.peers.values()} == {3}
 
 
-class TestWhatAFollowerBelieves:
-    def test_only_what_the_leader_has_shown_is_committed(self) -> None:
+class TestCommitNotice:
+    def test_commits_only_matched_entries(self) -> None:
         """The end of the log, which was not compared, must not be committed (docs/faults.md, rows 10 and W2)."""
         follower = Follower()
         assert follower.tell(3) == 0
@@ -218,20 +218,20 @@ class TestWhatAFollowerBelieves:
         follower.append(2, 1, entry(3, 5), entry(4, 5))
         assert follower.tell(9) == 4
 
-    def test_a_new_term_has_shown_nothing_yet(self) -> None:
+    def test_new_term_resets_matched_index(self) -> None:
         follower = Follower()
         follower.append(3, 2)
         follower.append(1, 1, term=6)
         assert follower.tell(3, term=6) == 1
 
-    def test_another_term_is_ignored(self) -> None:
+    def test_ignores_notice_from_other_term(self) -> None:
         follower = Follower()
         follower.append(3, 2)
         assert follower.tell(3, term=4) == 0
         assert follower.tell(3, term=6) == 0
         assert follower.peer.term == 5
 
-    def test_one_that_is_no_member_is_ignored(self) -> None:
+    def test_ignores_notice_from_non_member(self) -> None:
         follower = Follower()
         follower.append(3, 2)
         assert follower.tell(3, leader="9") == 0
@@ -239,7 +239,7 @@ class TestWhatAFollowerBelieves:
         assert follower.peer.running.dropped["malformed message"] == 2
 
 
-def test_real_peers_learn_of_each_other_also_under_load(tmp_path: Path) -> None:
+def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
     """With ZMQ_SNDHWM 1, a DEALER has no room for a question right after a request, so all questions were lost."""
     with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
         leader = next(peer for peer in peers if peer.state == "leader")
@@ -252,7 +252,7 @@ def test_real_peers_learn_of_each_other_also_under_load(tmp_path: Path) -> None:
             wait_for(busy_until_known, "an answer to the question for capabilities")
 
 
-def test_a_peer_that_was_away_is_known_again_while_it_catches_up() -> None:
+def test_exchanges_capabilities_during_catch_up() -> None:
     """A peer gets less at a time until the leader knows that it runs zmqraft.
 
     While the peer catches up, there is always a request in flight to it, and the question must get through.
@@ -270,7 +270,7 @@ def test_a_peer_that_was_away_is_known_again_while_it_catches_up() -> None:
     assert cluster.peers[behind].log.last_index < last - 100
 
 
-def test_replies_to_heartbeats_leave_nothing_to_do() -> None:
+def test_heartbeat_replies_need_no_iteration() -> None:
     """An idle leader receives hardly anything else, so they must not cost it a turn."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -291,7 +291,7 @@ def test_replies_to_heartbeats_leave_nothing_to_do() -> None:
     assert any(results)
 
 
-def test_a_peer_of_zmq_raft_is_never_told_of_a_commit_beyond_the_previous_index() -> None:
+def test_commit_index_for_zmq_raft_is_capped_at_prev_index() -> None:
     """If such a message arrives again over another connection, a peer of zmq-raft stops.
 
     See docs/protocol.md, "Followers of zmq-raft".
@@ -320,7 +320,7 @@ def propose(peer: Peer, *updates: tuple[bytes, bytes]) -> None:
     peer.call_soon(lambda: peer.running.receive_local_updates(updates, peer.now(), peer.wall_seconds()))
 
 
-def test_a_follower_passes_on_the_updates_of_its_program() -> None:
+def test_follower_forwards_local_updates() -> None:
     """It has applied them after four messages: the updates, the entries, the acknowledgement and the commit."""
     cluster = VirtualCluster(3, delay=0.01)
     cluster.start()
@@ -338,7 +338,7 @@ def test_a_follower_passes_on_the_updates_of_its_program() -> None:
     assert len([frames for *_, frames in cluster.sent if frames[1] == UPDATES]) == 2
 
 
-def test_many_updates_go_to_the_leader_in_several_messages() -> None:
+def test_splits_forwarded_updates_into_batches() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     leader = cluster.leader()
@@ -351,7 +351,7 @@ def test_many_updates_go_to_the_leader_in_several_messages() -> None:
     assert len([frames for *_, frames in cluster.sent if frames[1] == UPDATES]) == 8
 
 
-def test_a_forwarded_update_is_applied_once_and_takes_the_place_of_no_client() -> None:
+def test_forwarded_duplicate_keeps_waiting_client() -> None:
     cluster = VirtualCluster(3, delay=0.01)
     cluster.start()
     leader = cluster.leader()
@@ -367,7 +367,7 @@ def test_a_forwarded_update_is_applied_once_and_takes_the_place_of_no_client() -
     assert [entry.data for entry in follower.applied if entry.is_state] == [b"data"]
 
 
-def test_wrong_updates_of_a_program_stop_no_peer() -> None:
+def test_invalid_local_updates_are_harmless() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     cluster.leader()
@@ -379,7 +379,7 @@ def test_wrong_updates_of_a_program_stop_no_peer() -> None:
     assert {entry.data for entry in cluster.leader().applied if entry.is_state} == {b"1", b"2", b"3"}
 
 
-def test_a_leader_that_may_be_zmq_raft_gets_no_updates() -> None:
+def test_does_not_forward_to_possible_zmq_raft_leader() -> None:
     follower = Follower()
     follower.append(3, 2)
     updates = iter([(new_request_id(follower.cluster.wall), b"data")])

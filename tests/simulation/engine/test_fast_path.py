@@ -22,7 +22,7 @@ def stable_cluster() -> tuple[VirtualCluster, Peer, Peer]:
     return cluster, leader, follower
 
 
-def test_updates_need_only_short_turns() -> None:
+def test_updates_stay_on_fast_path() -> None:
     cluster, _, _ = stable_cluster()
     turns, fast_iterations = cluster.turns, cluster.fast_iterations
     for number in range(3):
@@ -39,7 +39,7 @@ def test_updates_need_only_short_turns() -> None:
     ],
     ids=["vote", "disk", "members"],
 )
-def test_unusual_messages_need_a_full_turn(frames: list[bytes]) -> None:
+def test_other_messages_force_full_iteration(frames: list[bytes]) -> None:
     cluster, leader, follower = stable_cluster()
     for peer in (leader, follower):
         peer.deliver("", [b"somebody", new_request_id(cluster.wall)[:3], *frames])
@@ -47,7 +47,7 @@ def test_unusual_messages_need_a_full_turn(frames: list[bytes]) -> None:
         assert not peer.running.on_fast_path
 
 
-def test_a_new_term_is_stored_before_the_reply() -> None:
+def test_persists_new_term_before_reply() -> None:
     """The leader of the new term sends the same type of message as the one before."""
     cluster, leader, follower = stable_cluster()
     other = next(peer_id for peer_id in cluster.ids if peer_id not in (leader.id, follower.id))
@@ -58,7 +58,7 @@ def test_a_new_term_is_stored_before_the_reply() -> None:
     assert follower.persistence.current_term == term
 
 
-def test_a_refused_message_may_end_leadership() -> None:
+def test_rejected_message_can_depose_leader() -> None:
     """The sender is in a much higher term. Clients and the state machine have to hear of that at once."""
     cluster, leader, follower = stable_cluster()
     term = leader.term + constants.TERM_STEP_MAX + 1
@@ -69,7 +69,7 @@ def test_a_refused_message_may_end_leadership() -> None:
     assert not leader.running.on_fast_path
 
 
-def test_a_leader_leaves_only_the_answers_to_heartbeats_unread() -> None:
+def test_idle_leader_defers_only_heartbeat_replies() -> None:
     """They say nothing new. Whatever else it waits for has to wake it."""
     cluster, leader, _ = stable_cluster()
 
@@ -87,7 +87,7 @@ def test_a_leader_leaves_only_the_answers_to_heartbeats_unread() -> None:
     assert not rests()
 
 
-def test_heartbeats_to_all_followers_coincide_again() -> None:
+def test_heartbeat_timers_realign() -> None:
     """The leader wakes up for each time at which one is due."""
     cluster, leader, follower = stable_cluster()
     progress = leader.running.raft.progress
@@ -96,7 +96,7 @@ def test_heartbeats_to_all_followers_coincide_again() -> None:
     assert len({each.heartbeat_at for each in progress.values()}) == 1
 
 
-def test_heartbeats_need_hardly_any_turns() -> None:
+def test_heartbeats_need_few_iterations() -> None:
     cluster, _, _ = stable_cluster()
     turns, before = cluster.turns, cluster.now
     cluster.run(10.0)
@@ -106,7 +106,7 @@ def test_heartbeats_need_hardly_any_turns() -> None:
     assert cluster.turns - turns < 100
 
 
-def test_a_slow_update_is_accepted_in_time_after_an_idle_second(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepts_slow_update_in_time_after_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a full turn says so to the client. An idle peer takes fewer of them."""
     sync_in_background(monkeypatch, 1.2 * ACCEPT_AFTER)
     cluster, leader, _ = stable_cluster()

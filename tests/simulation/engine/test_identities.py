@@ -25,7 +25,7 @@ def write_to(cluster: VirtualCluster, peer_id: str, value: bytes) -> None:
     cluster.run_until(lambda: cluster.committed(request_id) is not None)
 
 
-def test_peers_join_the_one_that_lists_only_itself() -> None:
+def test_peers_join_single_node_cluster() -> None:
     cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.peers["1"].configured = ["1"]
     cluster.start()
@@ -34,7 +34,7 @@ def test_peers_join_the_one_that_lists_only_itself() -> None:
     assert [(peer.members, data(peer)) for peer in cluster.alive] == [("1", [b"first"])] * 3
 
 
-def test_a_member_that_comes_back_with_the_data_of_another_cluster(caplog: pytest.LogCaptureFixture) -> None:
+def test_isolates_member_with_data_of_other_cluster(caplog: pytest.LogCaptureFixture) -> None:
     cluster, other = (VirtualCluster(3, seed, is_bootstrapped=False) for seed in (1, 2))
     for each in (cluster, other):
         each.start()
@@ -57,7 +57,7 @@ def test_a_member_that_comes_back_with_the_data_of_another_cluster(caplog: pytes
     assert any("another cluster" in message for message in warnings(caplog))
 
 
-def test_a_peer_that_joins_takes_the_id_of_the_cluster_and_keeps_it() -> None:
+def test_joining_peer_persists_cluster_id() -> None:
     cluster = VirtualCluster(3, is_bootstrapped=False)
     four = cluster.add("4", "123")
     cluster.start()
@@ -73,7 +73,7 @@ def test_a_peer_that_joins_takes_the_id_of_the_cluster_and_keeps_it() -> None:
     assert ids[0]
 
 
-def test_a_peer_that_joins_does_not_read_from_two_clusters() -> None:
+def test_learner_copies_from_one_cluster_only() -> None:
     """The configuration of peer 4 lists peer 1, which leads its own cluster, and peers 2 and 3 of another one."""
     cluster = VirtualCluster(3, is_bootstrapped=False)
     four = cluster.add("4", "123")
@@ -95,7 +95,7 @@ def test_a_peer_that_joins_does_not_read_from_two_clusters() -> None:
     assert [value[-1:] for value in data(four)] == [source.id.encode()] * 3
 
 
-def test_data_of_zmq_raft_has_no_id_and_belongs_to_any_cluster(caplog: pytest.LogCaptureFixture) -> None:
+def test_zmq_raft_data_matches_any_cluster(caplog: pytest.LogCaptureFixture) -> None:
     """When a cluster moves from zmq-raft peer by peer, each may start with a different configuration."""
     cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.start()
@@ -110,7 +110,7 @@ def test_data_of_zmq_raft_has_no_id_and_belongs_to_any_cluster(caplog: pytest.Lo
     assert not [message for message in warnings(caplog) if "another cluster" in message]
 
 
-def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader() -> None:
+def test_rejects_same_leader_id_from_other_cluster() -> None:
     """Two clusters use the same ids and the same secret, and one has a wrong url in its configuration."""
     cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.start()
@@ -132,7 +132,7 @@ def test_a_leader_of_another_cluster_has_the_id_of_the_own_leader() -> None:
     assert cluster.leader() is leader
 
 
-def test_a_leader_ignores_the_pings_of_a_former_member() -> None:
+def test_leader_ignores_pings_from_former_member() -> None:
     """After ``zmqraft recover``, a response would lift the old members into the survivor's term."""
     cluster = VirtualCluster(1)
     cluster.start()

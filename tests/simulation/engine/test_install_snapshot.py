@@ -69,7 +69,7 @@ def with_small_chunks(**settings: object) -> VirtualCluster:
     return cluster
 
 
-def test_a_peer_that_was_away_gets_the_snapshot_and_the_entries_behind_it() -> None:
+def test_lagging_follower_installs_snapshot() -> None:
     cluster = with_small_chunks()
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)
@@ -83,7 +83,7 @@ def test_a_peer_that_was_away_gets_the_snapshot_and_the_entries_behind_it() -> N
     check_same(cluster)
 
 
-def test_a_peer_that_is_not_known_to_be_ours_gets_the_data_alone() -> None:
+def test_zmq_raft_follower_gets_snapshot_without_context() -> None:
     cluster = with_small_chunks()
     cluster.foreign = {"1", "2", "3"}
     leader, _, behind = fallen_behind(cluster)
@@ -97,7 +97,7 @@ def test_a_peer_that_is_not_known_to_be_ours_gets_the_data_alone() -> None:
     assert behind.log.requests_forgotten_until >= cluster.wall - 60
 
 
-def test_a_peer_that_is_removed_and_comes_back_before_its_snapshot_begins() -> None:
+def test_peer_added_again_before_transfer_starts() -> None:
     """The leader removes the peer and adds it again while it waits for the peer's Capabilities. Found by seed 294."""
     cluster = VirtualCluster(3)
     cluster.foreign = {"1", "2", "3"}
@@ -115,7 +115,7 @@ def test_a_peer_that_is_removed_and_comes_back_before_its_snapshot_begins() -> N
 
 
 @pytest.mark.parametrize("seconds", [0.3, 5.0])
-def test_what_has_come_without_an_answer_is_not_sent_again_for_ever(seconds: float) -> None:
+def test_transfer_completes_after_lost_replies(seconds: float) -> None:
     """Even if the replies are lost for so long that the leader starts over. Found by seed 8091."""
     timeouts = {"election_timeout_min": 10_000, "election_timeout_max": 20_000}
     cluster = with_small_chunks(**timeouts)
@@ -134,7 +134,7 @@ def test_what_has_come_without_an_answer_is_not_sent_again_for_ever(seconds: flo
     check_same(cluster)
 
 
-def test_a_chunk_that_comes_twice_counts_once() -> None:
+def test_duplicate_chunk_is_idempotent() -> None:
     """See docs/faults.md, row 24."""
     cluster = with_small_chunks()
     _, _, behind = fallen_behind(cluster)
@@ -157,7 +157,7 @@ def test_a_chunk_that_comes_twice_counts_once() -> None:
     check_same(cluster)
 
 
-def test_another_leader_begins_anew() -> None:
+def test_new_leader_restarts_transfer() -> None:
     """The bytes of its snapshot may differ (docs/faults.md, row W5)."""
     cluster = with_small_chunks()
     leader, other, behind = fallen_behind(cluster, 60)
@@ -185,7 +185,7 @@ def test_another_leader_begins_anew() -> None:
     assert len(sizes) == len({message_type for message_type, _ in sizes})
 
 
-def test_an_older_snapshot_is_not_taken() -> None:
+def test_ignores_stale_snapshot() -> None:
     """If it is not above the commit index, the peer ignores it and answers that it is done (docs/faults.md, row W4)."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -213,7 +213,7 @@ def test_an_older_snapshot_is_not_taken() -> None:
 
 
 @pytest.mark.parametrize("term", [1, 2])
-def test_a_log_that_does_not_match_gives_way(term: int) -> None:
+def test_snapshot_replaces_conflicting_log(term: int) -> None:
     """The log has entries of another leader, also above the snapshot's index (docs/faults.md, row 23)."""
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(*[1] * 3, *[3] * 30)
@@ -230,7 +230,7 @@ def test_a_log_that_does_not_match_gives_way(term: int) -> None:
     assert three.running.raft.commit_index == leader.running.raft.commit_index
 
 
-def test_the_configuration_travels_with_the_snapshot() -> None:
+def test_snapshot_carries_configuration() -> None:
     """Without the configuration, a peer that missed a change would stand for election with its old quorum.
 
     See docs/faults.md, rows 25 and W6.
@@ -261,7 +261,7 @@ def test_the_configuration_travels_with_the_snapshot() -> None:
     check_same(cluster)
 
 
-def test_without_a_configuration_a_peer_stands_for_election_only_when_the_leader_confirms_its_own() -> None:
+def test_campaigns_only_with_confirmed_configuration() -> None:
     """The snapshots of zmq-raft's leaders have no configuration (docs/faults.md, row W6)."""
     cluster = VirtualCluster(3)
     cluster.foreign = {"1", "2", "3"}
@@ -282,7 +282,7 @@ def test_without_a_configuration_a_peer_stands_for_election_only_when_the_leader
     check_same(cluster)
 
 
-def test_another_configuration_is_not_confirmed_but_one_in_the_log_counts() -> None:
+def test_outdated_configuration_stays_unconfirmed() -> None:
     cluster = VirtualCluster(3)
     cluster.add("4", "123")
     cluster.foreign = {"1", "2", "3", "4"}
@@ -303,7 +303,7 @@ def test_another_configuration_is_not_confirmed_but_one_in_the_log_counts() -> N
     assert behind.members == "123"
 
 
-def test_a_joint_configuration_is_not_confirmed() -> None:
+def test_joint_configuration_stays_unconfirmed() -> None:
     """The configuration after it may have the same peers, so a list of peers confirms neither. Found by seed 17949."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -322,7 +322,7 @@ def test_a_joint_configuration_is_not_confirmed() -> None:
     assert raft.is_configuration_known
 
 
-def test_request_ids_travel_with_the_snapshot() -> None:
+def test_snapshot_carries_request_ids() -> None:
     """A leader that has an update only in its snapshot must still recognize a repetition (docs/faults.md, row 42)."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -346,7 +346,7 @@ def test_request_ids_travel_with_the_snapshot() -> None:
     assert [entry.data for entry in behind.applied].count(b"once") == 1
 
 
-def test_an_empty_snapshot() -> None:
+def test_installs_empty_snapshot() -> None:
     cluster = VirtualCluster(2)
     follower = cluster.peers["1"]
     follower.set_log(1)
@@ -364,7 +364,7 @@ def test_an_empty_snapshot() -> None:
     [(1, 0, 1, 0, 10), (1, 9, 0, 0, 10), (1, 9, 2, 0, 10), (1, 9, 1, 8, 10), (2**53 - 1, 9, 1, 0, 10)],
     ids=["index 0", "term 0", "term above the leader's", "beyond the end", "term too high"],
 )
-def test_an_impossible_chunk_is_dropped(numbers: tuple[int, int, int, int, int]) -> None:
+def test_drops_invalid_chunk(numbers: tuple[int, int, int, int, int]) -> None:
     term, index, index_term, offset, size = numbers
     cluster = VirtualCluster(2)
     cluster.start("1")
@@ -378,7 +378,7 @@ def test_an_impossible_chunk_is_dropped(numbers: tuple[int, int, int, int, int])
 
 
 @pytest.mark.parametrize("context", [b"CONF", b"CONF\xff\xff\xff\xff", b"CONF\4\0\0\0\xc1\xc1\xc1\xc1"], ids=repr)
-def test_a_context_that_does_not_decode_is_dropped(context: bytes) -> None:
+def test_drops_malformed_context(context: bytes) -> None:
     cluster = VirtualCluster(2)
     cluster.start("1")
     request = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
@@ -391,7 +391,7 @@ def test_a_context_that_does_not_decode_is_dropped(context: bytes) -> None:
     assert cluster.peers["1"].log.snapshot.index == 0
 
 
-def test_a_chunk_of_something_else_is_asked_for_from_the_start() -> None:
+def test_unexpected_chunk_returns_resume_offset() -> None:
     cluster = VirtualCluster(2)
     cluster.start("1")
 
@@ -409,7 +409,7 @@ def test_a_chunk_of_something_else_is_asked_for_from_the_start() -> None:
     assert cluster.peers["1"].log.snapshot.read(0, 100) == b"0123456789"
 
 
-def test_a_snapshot_with_a_configuration_that_has_no_room_for_the_peer_makes_it_a_client() -> None:
+def test_snapshot_that_excludes_peer_makes_it_learner() -> None:
     cluster = VirtualCluster(3)
     cluster.start("1")
     one = cluster.peers["1"]
@@ -446,17 +446,17 @@ class TestOutgoing:
                 break
         return sent
 
-    def test_without_an_offset_it_goes_on(self) -> None:
+    def test_reply_without_offset_advances(self) -> None:
         assert self.offsets([None] * 3) == [(0, 10, b"0123"), (4, 10, b"4567"), (8, 10, b"89")]
 
-    def test_with_an_offset_it_goes_back(self) -> None:
+    def test_lower_offset_rewinds(self) -> None:
         assert [chunk[0] for chunk in self.offsets([None, 4, None, 4, None, None])] == [0, 4, 4, 8, 4, 8]
 
-    def test_the_end_may_be_said_by_an_offset(self) -> None:
+    def test_end_offset_completes_transfer(self) -> None:
         assert [chunk[0] for chunk in self.offsets([None, None, 10])] == [0, 4, 8]
         assert [chunk[0] for chunk in self.offsets([10], is_extended=True)] == [0]
 
-    def test_what_another_leader_has_sent_is_forgotten(self) -> None:
+    def test_resets_partial_transfer_of_other_leader(self) -> None:
         """A peer of zmq-raft may have 8 bytes from another leader, and keeps saying so when it gets offset 0.
 
         See docs/faults.md, row W5.
@@ -474,7 +474,7 @@ class TestOutgoing:
     def next_offset(self, outgoing: OutgoingSnapshot) -> int:
         return int(Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6])
 
-    def test_two_may_be_under_way(self) -> None:
+    def test_pipelines_two_chunks(self) -> None:
         outgoing = self.own(2)
         assert not outgoing.answered(1, 4)
         assert self.next_offset(outgoing) == 8
@@ -482,7 +482,7 @@ class TestOutgoing:
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
-    def test_a_lost_one_takes_those_behind_it_along(self) -> None:
+    def test_lost_chunk_invalidates_later_chunks(self) -> None:
         """The reply to the second chunk says that the peer has nothing of the first."""
         outgoing = self.own(2)
         assert not outgoing.answered(2, 0)
@@ -493,24 +493,24 @@ class TestOutgoing:
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 4
 
-    def test_what_is_given_up_begins_behind_what_was_acknowledged(self) -> None:
+    def test_resumes_at_acknowledged_offset_after_loss(self) -> None:
         outgoing = self.own(3)
         outgoing.answered(1, None)
         outgoing.lost()
         assert self.next_offset(outgoing) == 4
 
-    def test_no_more_are_answered_than_are_under_way(self) -> None:
+    def test_excess_acknowledgement_violates_invariant(self) -> None:
         for count in (0, 3):
             with pytest.raises(InvariantError, match="only 2 were outstanding"):
                 self.own(2).answered(count, 8)
 
-    def test_a_repeated_one_may_be_answered_from_further_on(self) -> None:
+    def test_reply_may_acknowledge_later_chunk(self) -> None:
         outgoing = self.own(2)
         assert not outgoing.answered(1, 8)
         assert outgoing.is_in_flight
         assert self.next_offset(outgoing) == 8
 
-    def test_what_was_given_up_may_have_come(self) -> None:
+    def test_skips_chunks_that_arrived_despite_timeout(self) -> None:
         """Only the replies were lost, so the peer has more than the leader has in flight."""
         outgoing = self.own(3)
         outgoing.lost()
@@ -519,7 +519,7 @@ class TestOutgoing:
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
-    def test_what_did_not_come_from_here_is_forgotten(self) -> None:
+    def test_resets_follower_with_unsent_data(self) -> None:
         """The peer has 12 bytes, but this leader has sent only 8, so the others come from somewhere else."""
         outgoing = self.own(2)
         assert not outgoing.answered(1, 12)
@@ -529,7 +529,7 @@ class TestOutgoing:
         request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 20, bytes(4))
 
-    def test_there_is_no_more_when_all_was_sent(self) -> None:
+    def test_has_more_is_false_after_last_chunk(self) -> None:
         outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b""), is_extended=False)
         assert outgoing.has_more
         outgoing.next_chunk(4, SECRET, "2", 1)

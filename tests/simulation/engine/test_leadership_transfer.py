@@ -25,7 +25,7 @@ def started(size: int = 3, seed: int = 1) -> tuple[VirtualCluster, Peer]:
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(5))
-def test_the_target_leads_at_once(size: int, seed: int) -> None:
+def test_target_wins_immediately(size: int, seed: int) -> None:
     """The target leads long before an election timeout, and in the next term."""
     cluster, leader = started(size, seed)
     cluster.commit(b"before")
@@ -40,7 +40,7 @@ def test_the_target_leads_at_once(size: int, seed: int) -> None:
     cluster.commit(b"after")
 
 
-def test_without_a_target_it_is_the_one_with_the_most() -> None:
+def test_default_target_is_most_up_to_date() -> None:
     cluster, leader = started()
     one, other = (peer for peer in cluster.peers.values() if peer is not leader)
     cluster.cut = {(leader.id, one.id), (one.id, leader.id)}
@@ -49,7 +49,7 @@ def test_without_a_target_it_is_the_one_with_the_most() -> None:
     cluster.run_until(lambda: other.role == "leader")
 
 
-def test_the_target_gets_what_it_lacks_first() -> None:
+def test_target_catches_up_first() -> None:
     cluster, leader = started()
     target = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.cut = {(leader.id, target.id), (target.id, leader.id)}
@@ -64,7 +64,7 @@ def test_the_target_gets_what_it_lacks_first() -> None:
     cluster.run_until(lambda: len([entry for entry in target.applied if entry.is_state]) == 40)
 
 
-def test_clients_that_wait_are_answered_by_who_leads_then() -> None:
+def test_pending_updates_commit_or_redirect() -> None:
     """Each client is told either that its update is applied or who leads now. None is told that there is no leader."""
     cluster, leader = started()
     target = next(peer for peer in cluster.peers.values() if peer is not leader)
@@ -89,7 +89,7 @@ def test_clients_that_wait_are_answered_by_who_leads_then() -> None:
     assert sorted(ids) == sorted([*before, *during])
 
 
-def test_an_update_that_another_leader_overwrites_is_refused() -> None:
+def test_rejects_overwritten_update() -> None:
     """The client waits for an index at which there is another entry now."""
     cluster, leader = started()
     one, other = (peer for peer in cluster.peers.values() if peer is not leader)
@@ -108,7 +108,7 @@ def test_an_update_that_another_leader_overwrites_is_refused() -> None:
     assert cluster.committed(request_id) is None
 
 
-def test_a_target_that_is_not_there_keeps_the_leader() -> None:
+def test_unreachable_target_aborts_transfer() -> None:
     cluster, leader = started()
     target = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(target.id)
@@ -122,7 +122,7 @@ def test_a_target_that_is_not_there_keeps_the_leader() -> None:
     assert (leader.role, leader.term) == ("leader", term)
 
 
-def test_a_leader_that_must_go_goes_alone_when_nobody_is_ours() -> None:
+def test_forced_transfer_steps_down_without_zmqraft_peer() -> None:
     cluster = VirtualCluster(3)
     cluster.foreign = {"1", "2", "3"}
     cluster.start()
@@ -132,7 +132,7 @@ def test_a_leader_that_must_go_goes_alone_when_nobody_is_ours() -> None:
     cluster.commit(b"somebody leads")
 
 
-def test_the_target_must_be_another_member() -> None:
+def test_target_must_be_other_member() -> None:
     cluster, leader = started()
     for target_id in (leader.id, "4"):
         with pytest.raises(ValueError, match="leadership can be transferred to one of"):
@@ -140,7 +140,7 @@ def test_the_target_must_be_another_member() -> None:
     assert not leader.running.is_transferring
 
 
-def test_who_does_not_lead_does_nothing() -> None:
+def test_follower_ignores_transfer_request() -> None:
     cluster, leader = started()
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
     follower.running.begin_transfer(None, cluster.now, "test", must=True)
@@ -148,7 +148,7 @@ def test_who_does_not_lead_does_nothing() -> None:
 
 
 @pytest.mark.parametrize("what", ["leader", "term", "target"])
-def test_a_notice_that_is_not_the_leaders_is_ignored(what: str) -> None:
+def test_ignores_invalid_transfer_notice(what: str) -> None:
     cluster, leader = started()
     follower, other = (peer for peer in cluster.peers.values() if peer is not leader)
     notice = {
@@ -163,7 +163,7 @@ def test_a_notice_that_is_not_the_leaders_is_ignored(what: str) -> None:
     assert b"\0" not in cluster.client_replies
 
 
-def test_a_notice_that_is_lost_costs_an_election_timeout_and_no_more() -> None:
+def test_lost_notice_falls_back_to_election() -> None:
     cluster, leader = started()
     cluster.cut = {(leader.id, peer_id) for peer_id in cluster.ids}
     leader.running.begin_transfer(None, cluster.now, "test", must=True)
@@ -174,7 +174,7 @@ def test_a_notice_that_is_lost_costs_an_election_timeout_and_no_more() -> None:
     cluster.commit(b"somebody leads")
 
 
-def test_what_is_kept_has_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_held_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.server.engine.clients.requests._HELD_COUNT_MAX", 5)
     cluster, leader = started()
     target = next(peer for peer in cluster.peers.values() if peer is not leader)
@@ -187,12 +187,12 @@ def test_what_is_kept_has_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [cluster.result(each) is None for each in ids] == [False] * 5 + [True] * 3
 
 
-def test_reads_and_changes_wait_as_well() -> None:
+def test_holds_streams_and_membership_changes() -> None:
     cluster, leader = started()
     target = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.transfer(target.id)
     cluster.run(0.001)
-    change = cluster.ask_change(leader.id, [leader.id, target.id], new_request_id(cluster.wall))
+    change = cluster.request_change(leader.id, [leader.id, target.id], new_request_id(cluster.wall))
     cluster.request(leader.id, b"\5", Protocols.REQUEST_ENTRIES.encode_request(b"<", SECRET, 0))
     cluster.run(0.2)
     assert cluster.change_result(change) == (0, target.id)

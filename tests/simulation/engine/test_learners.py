@@ -26,7 +26,7 @@ def replace_disk(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize(("lost", "compacts"), [(0, False), (2, False), (5, True), (9, False)])
-def test_after_recover_a_learner_joins_only_if_its_log_matches(lost: int, compacts: bool) -> None:
+def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> None:
     """The learner has copied entries that the survivor lacks. The survivor then appends five others."""
     cluster, (leader, learner, survivor, *others) = running(5)
     cluster.crash(survivor.id)
@@ -52,7 +52,7 @@ def test_after_recover_a_learner_joins_only_if_its_log_matches(lost: int, compac
     assert (learner.role, learner.applied) == ("follower", survivor.applied)
 
 
-def test_a_recovering_member_does_not_block_a_leadership_transfer() -> None:
+def test_recovering_member_does_not_block_transfer() -> None:
     cluster, (leader, down, *_, wiped) = running(5)
     cluster.crash(down.id)
     replace_disk(wiped)
@@ -64,7 +64,7 @@ def test_a_recovering_member_does_not_block_a_leadership_transfer() -> None:
 @pytest.mark.parametrize(
     ("valid", "invalid"), [(b'"incarnation":"', rb'"incarnation":"\ud800'), (b'"removed":[', rb'"removed":["\ud800"')]
 )
-def test_a_report_with_a_lone_surrogate_is_dropped(valid: bytes, invalid: bytes) -> None:
+def test_drops_report_with_lone_surrogate(valid: bytes, invalid: bytes) -> None:
     cluster = VirtualCluster(3, is_bootstrapped=False)
     cluster.change_reply = lambda _, frames: [frame.replace(valid, invalid) for frame in frames]
     cluster.start()
@@ -74,30 +74,30 @@ def test_a_report_with_a_lone_surrogate_is_dropped(valid: bytes, invalid: bytes)
         assert not peer.running.raft.removed
 
 
-def test_writes_do_not_postpone_a_change_forever() -> None:
+def test_writes_do_not_starve_membership_change() -> None:
     """With keys, only the leader accepts the new peer before the change. It keeps copying, but is not admitted."""
     cluster, (leader, *followers) = running(3)
     cluster.cut = {("4", peer.id) for peer in followers}
     cluster.add("4", "123").start()
-    request_id = cluster.ask_change(leader.id, "1234")
+    request_id = cluster.request_change(leader.id, "1234")
     for _ in range(20):
         cluster.commit(b"more")
         cluster.run(0.2)
     assert cluster.changed(request_id)
 
 
-def test_no_quorum_depends_on_a_member_that_has_never_responded() -> None:
+def test_change_waits_for_member_that_never_responded() -> None:
     """It may have no data, and could then never be admitted for lack of a leader."""
     cluster, (leader, _) = running(2)
     new = cluster.add("3", "12")
     cluster.change("123")
-    request_id = cluster.ask_change(leader.id, [leader.id, new.id])
+    request_id = cluster.request_change(leader.id, [leader.id, new.id])
     cluster.run(2.0)
     new.start()
     cluster.run_until(lambda: cluster.changed(request_id))
 
 
-def test_message_ids_are_not_reused_when_a_removed_member_is_added_again() -> None:
+def test_message_ids_continue_when_member_is_added_again() -> None:
     """The connection may outlive the membership, and a late response would then acknowledge other entries."""
     cluster, (leader, other, returning) = running(3)
     cluster.change([leader.id, other.id])

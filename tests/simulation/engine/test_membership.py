@@ -53,7 +53,7 @@ def check_same(cluster: VirtualCluster, ids: str) -> None:
     [("4", "1234"), ("45", "12345"), ("", "12"), ("", "1"), ("456", "456"), ("45", "145"), ("45", "1245")],
     ids=["add one", "add two", "remove one", "remove two", "replace all", "add two, remove two", "add two, remove one"],
 )
-def test_a_change(new: str, ids: str) -> None:
+def test_membership_change(new: str, ids: str) -> None:
     cluster = started(3, new)
     before = cluster.commit(b"before")
     index = cluster.change(ids)
@@ -69,13 +69,13 @@ def test_a_change(new: str, ids: str) -> None:
         assert cluster.peers[peer_id].role == "client"
 
 
-def test_a_second_change_waits_for_the_first() -> None:
+def test_rejects_concurrent_change() -> None:
     cluster = started(3, "4567")
     cluster.crash("4", "5", "6", "7")
     leader = cluster.leader()
-    first = cluster.ask_change(leader.id, "1234567")
+    first = cluster.request_change(leader.id, "1234567")
     cluster.run(0.1)
-    second = cluster.ask_change(leader.id, "12")
+    second = cluster.request_change(leader.id, "12")
     cluster.run(0.01)
     assert cluster.change_result(second) == (3, ABSENT)
     cluster.start("4", "5", "6", "7")
@@ -84,12 +84,12 @@ def test_a_second_change_waits_for_the_first() -> None:
     check_same(cluster, "12")
 
 
-def test_the_clients_of_a_leader_that_is_removed_are_sent_to_the_next(caplog: pytest.LogCaptureFixture) -> None:
+def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> None:
     """Nobody tells the old leader who leads now, so it asks. It tells no client that there is no leader."""
     cluster = started(3)
     leader = cluster.leader()
     cluster.run(0.5)
-    cluster.ask_change(leader.id, [peer.id for peer in others(cluster, leader)])
+    cluster.request_change(leader.id, [peer.id for peer in others(cluster, leader)])
     updates: list[bytes] = []
 
     def update() -> bool:
@@ -114,7 +114,7 @@ def test_the_clients_of_a_leader_that_is_removed_are_sent_to_the_next(caplog: py
     assert (is_leader, leader_id) == (False, new.id)
 
 
-def test_a_removed_peer_that_never_heard_of_it_disturbs_nobody() -> None:
+def test_removed_peer_does_not_disrupt_leader() -> None:
     """The removed peer still has the old list of members, so it keeps asking for votes (docs/faults.md, row 35)."""
     cluster = started(4)
     cluster.leader()
@@ -132,7 +132,7 @@ def test_a_removed_peer_that_never_heard_of_it_disturbs_nobody() -> None:
     assert (leader.role, leader.term) == ("leader", term)
 
 
-def test_a_removed_peer_that_is_not_there_is_not_waited_for() -> None:
+def test_stops_waiting_for_unreachable_removed_peer() -> None:
     cluster = started(3)
     leader = cluster.leader()
     gone, rest = others(cluster, leader)
@@ -143,7 +143,7 @@ def test_a_removed_peer_that_is_not_there_is_not_waited_for() -> None:
     assert set(leader.running.link_urls) == {rest.id}
 
 
-def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages in flight to the removed peer no longer count, so the leader does not wait for their replies.
 
     Found by seed 7622.
@@ -156,31 +156,31 @@ def test_one_that_is_not_waited_for_any_more_comes_back_in_the_same_turn(monkeyp
     cluster.run_until(lambda: leader.running._calls.peers[gone.id].outstanding)
     leader.running.raft._leaving_until = cluster.now
     monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
-    cluster.ask_change(leader.id, "123", new_request_id(cluster.wall))
+    cluster.request_change(leader.id, "123", new_request_id(cluster.wall))
     cluster.run(1.0)
     assert gone.id in leader.members
     cluster.start(gone.id)
     check_same(cluster, "123")
 
 
-def test_the_same_request_again_is_the_same_change() -> None:
+def test_retried_change_is_idempotent() -> None:
     cluster = started(3, "4")
     leader = cluster.leader()
-    request_id = cluster.ask_change(leader.id, "1234")
+    request_id = cluster.request_change(leader.id, "1234")
     cluster.run_until(lambda: cluster.changed(request_id))
     index = cluster.changed(request_id)
     cluster.client_replies.clear()
-    cluster.ask_change(cluster.leader().id, "1234", request_id)
+    cluster.request_change(cluster.leader().id, "1234", request_id)
     cluster.run(0.01)
     assert [reply[0] for reply in cluster.client_replies[request_id]] == [b"\1"]
     assert cluster.changed(request_id) == index
     assert len([entry for entry in cluster.leader().applied if entry.is_config]) == 2
 
 
-def test_who_waits_for_a_change_is_told_that_it_goes_on() -> None:
+def test_pending_change_sends_keepalives() -> None:
     cluster = started(2, "34")
     cluster.crash("3", "4")
-    request_id = cluster.ask_change(cluster.leader().id, "1234")
+    request_id = cluster.request_change(cluster.leader().id, "1234")
     cluster.run(0.25)
     assert cluster.client_replies[request_id] == [[b"\1"], [b"\1"]]
     # Without a majority, the leader soon steps down.
@@ -189,7 +189,7 @@ def test_who_waits_for_a_change_is_told_that_it_goes_on() -> None:
     assert cluster.client_replies[request_id][-1] == [b"\0", b"\xc0"]
 
 
-def test_updates_that_were_collected_keep_their_indexes() -> None:
+def test_batched_updates_keep_indexes_across_change() -> None:
     """The updates already have indexes, so the configuration is appended after them."""
     cluster = started(3, "4")
     leader = cluster.leader()
@@ -198,7 +198,7 @@ def test_updates_that_were_collected_keep_their_indexes() -> None:
     updates = [cluster.update(leader.id, b"%d" % number) for number in range(20)]
     cluster.run(0.05)
     more = [cluster.update(leader.id, b"more %d" % number) for number in range(20)]
-    request_id = cluster.ask_change(leader.id, "1234")
+    request_id = cluster.request_change(leader.id, "1234")
     cluster.run(0.05)
     cluster.heal()
     cluster.run_until(lambda: cluster.changed(request_id))
@@ -234,7 +234,7 @@ def test_updates_that_were_collected_keep_their_indexes() -> None:
     ],
     ids=str,
 )
-def test_a_bad_configuration_is_refused(value: object, error: tuple[str, str]) -> None:
+def test_rejects_invalid_configuration(value: object, error: tuple[str, str]) -> None:
     cluster = started(3)
     leader = cluster.leader()
     request_id = new_request_id(cluster.wall)
@@ -248,17 +248,17 @@ def test_a_bad_configuration_is_refused(value: object, error: tuple[str, str]) -
     assert not leader.running.raft.is_changing
 
 
-def test_a_request_that_is_too_old_is_refused() -> None:
+def test_rejects_expired_request_id() -> None:
     cluster = started(3, "4")
-    request_id = cluster.ask_change(cluster.leader().id, "1234", new_request_id(cluster.wall - 9 * 3600))
+    request_id = cluster.request_change(cluster.leader().id, "1234", new_request_id(cluster.wall - 9 * 3600))
     cluster.run(0.01)
     assert cluster.change_result(request_id) == (4, ABSENT)
 
 
-def test_a_follower_names_the_leader() -> None:
+def test_follower_redirects_change() -> None:
     cluster = started(3)
     leader = cluster.leader()
-    request_id = cluster.ask_change(others(cluster, leader)[0].id, "12")
+    request_id = cluster.request_change(others(cluster, leader)[0].id, "12")
     cluster.run(0.01)
     assert cluster.change_result(request_id) == (0, leader.id)
 
@@ -266,7 +266,7 @@ def test_a_follower_names_the_leader() -> None:
 class TestJoining:
     """A peer that is not a member reads the snapshot and the log as a client does (docs/protocol.md, "Joining")."""
 
-    def test_it_reads_what_is_committed_and_goes_on(self) -> None:
+    def test_tails_committed_entries(self) -> None:
         cluster = started(3, "4")
         for number in range(10):
             cluster.commit(b"%d" % number)
@@ -284,7 +284,7 @@ class TestJoining:
         assert four.running.catch_up_progress is None
 
     @pytest.mark.parametrize("foreign", [False, True])
-    def test_it_reads_a_snapshot_first(self, foreign: bool) -> None:
+    def test_installs_snapshot_first(self, foreign: bool) -> None:
         """A new peer uses RequestEntries, which peers of zmq-raft also answer."""
         cluster = VirtualCluster(3, peer_msg_data_size=64)
         cluster.add("4", "123")
@@ -309,7 +309,7 @@ class TestJoining:
         cluster.commit(b"after")
         check_same(cluster, "1234")
 
-    def test_another_snapshot_begins_anew(self) -> None:
+    def test_newer_snapshot_restarts_download(self) -> None:
         """The new peer has half of a snapshot when its connection breaks. Meanwhile, the leader takes a newer one."""
         cluster = VirtualCluster(1, peer_msg_data_size=64)
         cluster.add("4", "1")
@@ -328,7 +328,7 @@ class TestJoining:
         cluster.run_until(lambda: four.running.last_applied == last)
         assert four.applied == one.applied
 
-    def test_it_goes_on_where_it_was(self) -> None:
+    def test_resumes_after_interruptions(self) -> None:
         """A new peer continues after the leader is lost, after its connections break, and after its own crash."""
         cluster = VirtualCluster(3, peer_msg_data_size=64)
         cluster.add("4", "123")
@@ -351,7 +351,7 @@ class TestJoining:
         cluster.change("1234")
         check_same(cluster, "1234")
 
-    def test_it_learns_of_peers_that_came_after_its_configuration_file(self) -> None:
+    def test_discovers_peers_missing_from_peer_list(self) -> None:
         cluster = started(3, "45")
         cluster.change("12345")
         cluster.change("145")
@@ -362,7 +362,7 @@ class TestJoining:
         cluster.change("1456")
         check_same(cluster, "1456")
 
-    def test_uncommitted_entries_of_a_former_member_give_way(self) -> None:
+    def test_overwrites_uncommitted_entries_of_former_member(self) -> None:
         """A leader is cut off with new entries. It is removed before it comes back as a client."""
         cluster = started(4)
         gone = cluster.leader()
@@ -385,7 +385,7 @@ class TestJoining:
         assert gone.entries()[0] == had[0]
         assert gone.entries()[1] != had[1]
 
-    def test_what_does_not_follow_is_not_taken(self) -> None:
+    def test_ignores_entries_after_gap(self) -> None:
         cluster = VirtualCluster(3)
         cluster.add("4", "123")
         cluster.start("4")
@@ -395,7 +395,7 @@ class TestJoining:
         cluster.run(0.01)
         assert (four.log.last_index, four.term) == (0, 0)
 
-    def test_a_member_takes_nothing_this_way(self) -> None:
+    def test_member_ignores_copied_entries(self) -> None:
         cluster = VirtualCluster(3)
         cluster.start("1")
         one = cluster.peers["1"]
@@ -405,7 +405,7 @@ class TestJoining:
         assert (one.log.last_index, one.term) == (0, 0)
 
 
-class TestStrangers:
+class TestUnknownSenders:
     """A member has missed the configuration that made another peer a member (docs/faults.md, row 33)."""
 
     def cut_off(self) -> tuple[VirtualCluster, Peer, Peer, list[Peer]]:
@@ -422,7 +422,7 @@ class TestStrangers:
         cluster.run(1.0)
         return cluster, lonely, cluster.peers["4"], [cluster.peers[each] for each in keep]
 
-    def test_one_is_elected_although_another_stands_before_it_each_time(self) -> None:
+    def test_elects_new_member_despite_outdated_candidate(self) -> None:
         """A peer that has missed the change asks the old members for votes.
 
         It does not need the vote of the new member, which needs its vote. Found by seed 14999.
@@ -443,7 +443,7 @@ class TestStrangers:
             cluster.run_until(lambda: new.role == "leader", 6.0)
         cluster.run_until(lambda: lonely.members == f"{lonely.id}45")
 
-    def test_an_unknown_sender_needs_the_routing_id_of_a_peer(self) -> None:
+    def test_unknown_sender_needs_peer_routing_id(self) -> None:
         """See docs/protocol.md, "Elections and commits", 1."""
         cluster, lonely, four, rest = self.cut_off()
         cluster.crash("4", *(peer.id for peer in rest))
@@ -459,7 +459,7 @@ class TestStrangers:
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (50, True)
 
-    def test_nobody_is_listened_to_while_a_leader_is_there(self) -> None:
+    def test_ignores_unknown_sender_while_leader_is_active(self) -> None:
         cluster = started(3)
         leader = cluster.leader()
         follower, _ = others(cluster, leader)
@@ -474,7 +474,7 @@ class TestStrangers:
         assert b"\10" not in cluster.client_replies
         assert leader.role == "leader"
 
-    def test_one_that_contradicts_what_is_committed_is_ignored(self) -> None:
+    def test_ignores_unknown_sender_that_contradicts_commit(self) -> None:
         """The same message from a member would stop the peer."""
         cluster = VirtualCluster(3)
         one = cluster.peers["1"]
@@ -491,7 +491,7 @@ class TestStrangers:
 
 
 @pytest.mark.parametrize("ids", ["1234", "12", "124", "3456"])
-def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
+def test_change_during_snapshot_transfer(ids: str) -> None:
     """The peer that gets the snapshot stays a member, is removed, or is the only one that stays."""
     cluster = VirtualCluster(3, peer_msg_data_size=64)
     for peer_id in "456":
@@ -520,14 +520,14 @@ def test_a_change_while_a_member_gets_a_snapshot(ids: str) -> None:
         cluster.run_until(lambda: three.role == "client")
 
 
-def test_a_snapshot_has_the_configuration_at_its_index() -> None:
+def test_snapshot_uses_configuration_at_its_index() -> None:
     """A later configuration may still be truncated (docs/faults.md, row 26)."""
     cluster = started(3)
     leader = cluster.leader()
     index = cluster.commit(b"before")
     rest = [peer.id for peer in others(cluster, leader)]
     cluster.partition([leader.id], rest)
-    cluster.ask_change(leader.id, [leader.id, rest[0]])
+    cluster.request_change(leader.id, [leader.id, rest[0]])
     cluster.run(0.05)
     assert " " in leader.members
     leader.compact(index)
@@ -539,14 +539,14 @@ def test_a_snapshot_has_the_configuration_at_its_index() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_leader_whose_removal_only_it_has_stands_for_election_again(seed: int) -> None:
+def test_leader_with_uncommitted_removal_campaigns(seed: int) -> None:
     """The other peer needs its vote, but its log is shorter (thesis 4.2.2)."""
     cluster = VirtualCluster(2, seed)
     cluster.start()
     cluster.commit(b"before")
     leader = cluster.leader()
     (other,) = others(cluster, leader)
-    cluster.ask_change(leader.id, [other.id])
+    cluster.request_change(leader.id, [other.id])
     cluster.run_until(lambda: leader.members == other.id)
     # Only the leader has the final configuration on its disk.
     cluster.cut = {(leader.id, other.id), (other.id, leader.id)}
@@ -563,7 +563,7 @@ def test_a_leader_whose_removal_only_it_has_stands_for_election_again(seed: int)
     assert (leader.role, other.role) == ("client", "leader")
 
 
-def test_a_peer_whose_removal_is_committed_does_not_stand_again() -> None:
+def test_peer_with_committed_removal_does_not_campaign() -> None:
     """After a restart, it no longer knows that the entry is committed. The other peers tell it."""
     cluster = started(3)
     gone = others(cluster, cluster.leader())[0]
@@ -578,7 +578,7 @@ def test_a_peer_whose_removal_is_committed_does_not_stand_again() -> None:
     assert gone.term <= term
 
 
-class TestComingBack:
+class TestRejoining:
     """A removed id comes back with an empty disk (docs/faults.md, row 36).
 
     It counts as a new peer once all other peers know of its removal. It must not start before that. A peer that is
@@ -586,7 +586,7 @@ class TestComingBack:
     """
 
     @pytest.mark.parametrize("seed", range(20))
-    def test_at_random(self, seed: int) -> None:
+    def test_random_removals_and_partitions(self, seed: int) -> None:
         """Remove and add peers again and again, with partitions at the same time."""
         random = Random(seed)
         cluster = VirtualCluster(random.choice((3, 4, 5)), seed)
@@ -614,7 +614,7 @@ class TestComingBack:
             invariants.forget(gone.id)
             cluster.start(gone.id)
             cluster.run(random.choice((0.0, 0.3, 1.0)))
-            cluster.ask_change(cluster.leader().id, everybody)
+            cluster.request_change(cluster.leader().id, everybody)
             for _ in range(4):
                 group = random.sample(everybody, random.randint(1, len(everybody) - 1))
                 cluster.partition(group, [each for each in everybody if each not in group])

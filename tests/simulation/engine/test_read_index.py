@@ -40,7 +40,7 @@ class Reads:
         self.cluster.partition([self.leader.id], [peer.id for peer in self.others()])
 
 
-def test_a_read_costs_one_round_and_no_heartbeat_interval(sync_s: float | None) -> None:
+def test_read_takes_one_round_trip(sync_s: float | None) -> None:
     reads = Reads()
     message_id = reads.ask()
     reads.cluster.run(2 * reads.cluster.delay - 0.001)
@@ -49,7 +49,7 @@ def test_a_read_costs_one_round_and_no_heartbeat_interval(sync_s: float | None) 
     assert reads.answer(message_id) == (reads.leader.running.raft.commit_index, ABSENT)
 
 
-def test_many_reads_share_a_round() -> None:
+def test_concurrent_reads_share_round_trip() -> None:
     reads = Reads()
     del reads.cluster.sent[:]
     ids = [reads.ask() for _ in range(1000)]
@@ -59,7 +59,7 @@ def test_many_reads_share_a_round() -> None:
     assert len(appends) == 2
 
 
-def test_a_client_cannot_use_all_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_quota_per_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
     monkeypatch.setattr(client_requests, "_READS_MAX", 16)
     reads = Reads()
@@ -73,14 +73,14 @@ def test_a_client_cannot_use_all_room(monkeypatch: pytest.MonkeyPatch) -> None:
         assert (dropped["too many reads of a client"], dropped["too many reads"]) == (4 * times, 2 * times)
 
 
-def test_a_cluster_of_one_needs_nobody() -> None:
+def test_single_node_reads_immediately() -> None:
     reads = Reads(1)
     message_id = reads.ask()
     reads.cluster.run(0.0)
     assert reads.answer(message_id) == (2, ABSENT)
 
 
-def test_zmq_raft_followers_confirm_as_well() -> None:
+def test_zmq_raft_followers_confirm_reads() -> None:
     cluster = VirtualCluster(3, delay=0.01)
     cluster.foreign = set(cluster.ids)
     cluster.start()
@@ -94,14 +94,14 @@ def test_zmq_raft_followers_confirm_as_well() -> None:
     assert reads.answer(message_id) == (2, ABSENT)
 
 
-def test_who_does_not_lead_says_so() -> None:
+def test_follower_redirects_read() -> None:
     reads = Reads()
     message_id = reads.ask(reads.others()[0])
     reads.cluster.run(0.0)
     assert reads.answer(message_id) == (None, reads.leader.id)
 
 
-def test_reads_of_a_term_are_not_answered_in_the_next() -> None:
+def test_step_down_rejects_pending_reads() -> None:
     reads = Reads()
     reads.isolate()
     message_id = reads.ask()
@@ -115,7 +115,7 @@ def test_reads_of_a_term_are_not_answered_in_the_next() -> None:
     assert reads.answer(message_id)[0] is None  # type: ignore[index]
 
 
-def test_an_update_that_comes_when_the_appends_of_reads_are_given_up_travels_like_any() -> None:
+def test_replicates_update_while_abandoning_read_heartbeats() -> None:
     """The leader gives up on two lost heartbeats to each peer when it has an update that is not in its log yet."""
     reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
     reads.cluster.partition()
@@ -133,7 +133,7 @@ def test_an_update_that_comes_when_the_appends_of_reads_are_given_up_travels_lik
     assert reads.leader.engine is running
 
 
-def test_an_answer_of_an_earlier_term_confirms_nothing() -> None:
+def test_stale_term_reply_does_not_confirm_read() -> None:
     reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
     reads.cluster.change_reply = lambda _, frames: [frames[0], b"\0", *frames[2:]] if len(frames) == 3 else frames
     message_id = reads.ask()
@@ -144,7 +144,7 @@ def test_an_answer_of_an_earlier_term_confirms_nothing() -> None:
     assert reads.answer(message_id) == (2, ABSENT)
 
 
-def test_a_follower_that_has_lost_its_data_confirms_nothing() -> None:
+def test_rolled_back_follower_does_not_confirm_read() -> None:
     """The follower may have voted for another leader and have forgotten that (docs/faults.md, row 28)."""
     reads = Reads()
     wiped, other = reads.others()

@@ -73,7 +73,7 @@ def appends(cluster: VirtualCluster) -> list[list[int]]:
     return [[len(frame) for frame in frames[8:]] for *_, frames in cluster.sent if frames[1] == b"+" and frames[8:]]
 
 
-def test_appends_carry_about_64_kib_and_at_least_one_entry() -> None:
+def test_append_size_limit_for_zmq_raft() -> None:
     """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Between peers")."""
     cluster = VirtualCluster(3)
     cluster.foreign = set(cluster.ids)
@@ -90,7 +90,7 @@ def test_appends_carry_about_64_kib_and_at_least_one_entry() -> None:
     assert max(map(len, carried)) > 50
 
 
-def test_a_peer_of_ours_gets_a_whole_batch_in_one_message() -> None:
+def test_zmqraft_follower_gets_large_appends() -> None:
     cluster = VirtualCluster(3)
     cluster.start()
     leader = cluster.leader()
@@ -103,7 +103,7 @@ def test_a_peer_of_ours_gets_a_whole_batch_in_one_message() -> None:
     assert 4_000_000 < sum(carried[0]) <= 4 * 1024 * 1024
 
 
-def test_messages_are_as_large_as_the_peer_can_handle_in_time() -> None:
+def test_append_size_adapts_to_bandwidth() -> None:
     peer, now = RemotePeer("2", 8192, count(1)), 0.0
     peer.append_size_max = 1 << 30
 
@@ -124,7 +124,7 @@ def test_messages_are_as_large_as_the_peer_can_handle_in_time() -> None:
     assert peer.append_size == 64 * 1024
 
 
-def test_a_packed_append_is_repeated_with_single_entries() -> None:
+def test_packed_append_is_retried_unpacked() -> None:
     """zmq-raft, which does not know packed entries, may have been started in the place of one of our peers."""
     cluster = VirtualCluster(3)
     cluster.start()
@@ -151,7 +151,7 @@ def test_a_packed_append_is_repeated_with_single_entries() -> None:
     check_logs_are_equal(cluster)
 
 
-def test_a_peer_that_does_not_say_that_it_is_ours_is_asked_less_and_less() -> None:
+def test_capabilities_requests_back_off() -> None:
     cluster = VirtualCluster(2)
     cluster.foreign = {"1", "2"}
     cluster.start()
@@ -162,7 +162,7 @@ def test_a_peer_that_does_not_say_that_it_is_ours_is_asked_less_and_less() -> No
     assert {frames[0] for frames in questions} == {b"\xff\xff\xff\xff"}
 
 
-def test_a_member_that_is_added_again_is_asked_at_once_whether_it_is_ours() -> None:
+def test_capabilities_backoff_resets_for_added_member() -> None:
     """The leader had asked zmq-raft under the same id less and less."""
     cluster = VirtualCluster(3)
     cluster.foreign = {"1", "2", "3"}
@@ -178,7 +178,7 @@ def test_a_member_that_is_added_again_is_asked_at_once_whether_it_is_ours() -> N
     assert leader.running._calls.is_zmqraft(replaced)
 
 
-def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> None:
+def test_silence_resets_capabilities() -> None:
     """zmq-raft may have been started under the same id."""
     cluster = VirtualCluster(2, election_timeout_min=5000, election_timeout_max=6000)
     cluster.start()
@@ -197,7 +197,7 @@ def test_after_a_silence_a_peer_counts_as_foreign_until_it_says_otherwise() -> N
     assert leader.running._calls.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
 
 
-def test_the_leader_sends_one_entry_at_a_time_while_the_match_is_not_known() -> None:
+def test_probes_with_single_entries() -> None:
     """The next index starts at the end of the leader's log and goes back (section 5.3).
 
     See docs/protocol.md, "Between peers".
@@ -223,7 +223,7 @@ def test_the_leader_sends_one_entry_at_a_time_while_the_match_is_not_known() -> 
 class TestFollower:
     """The rules for receivers of AppendEntries in figure 2, message by message."""
 
-    def test_a_repetition_gets_the_stored_reply(self) -> None:
+    def test_duplicate_gets_cached_reply(self) -> None:
         """The same identity and message id mean the same message (docs/protocol.md, "Between peers")."""
         follower = Follower(1)
         first = append(1, 1, 1, 0, entry(2, 1, b"first"))
@@ -235,7 +235,7 @@ class TestFollower:
         assert follower.send(first, 7, identity=b"again") == (1, True, None, None)
         assert follower.peer.terms() == [1, 1]
 
-    def test_an_acknowledgement_leaves_only_when_the_entries_are_synced(self) -> None:
+    def test_acknowledges_only_after_sync(self) -> None:
         """See docs/protocol.md, "Elections and commits", 5."""
         follower = Follower(1)
         engine = follower.peer.running
@@ -247,7 +247,7 @@ class TestFollower:
         assert follower.peer.log.crash().last_index == 1
         follower.peer.log = engine.log  # the same log, still not synced
 
-    def test_a_configuration_counts_at_once_and_goes_with_its_entry(self) -> None:
+    def test_configuration_applies_on_append_and_reverts_on_truncation(self) -> None:
         """Two configurations at once also go with their entries, even after a restart.
 
         See section 6, and docs/faults.md, rows 30 and W7.
@@ -270,7 +270,7 @@ class TestFollower:
         follower.cluster.start("1")
         assert set(follower.peer.running.raft.configuration.urls) == set("123")
 
-    def test_the_first_configuration_is_stored_so_that_editing_a_file_changes_nothing(self) -> None:
+    def test_persists_initial_configuration(self) -> None:
         """Only the log changes the members.
 
         Otherwise, editing the file of one peer would give that peer another quorum.
@@ -281,12 +281,12 @@ class TestFollower:
         follower.cluster.start("1")
         assert set(follower.peer.running.raft.configuration.urls) == set("123")
 
-    def test_a_configuration_that_does_not_decode_is_no_entry(self) -> None:
+    def test_drops_malformed_configuration(self) -> None:
         follower = Follower(1)
         assert follower.send(append(1, 1, 1, 1, config_entry(2, 1, "nonsense"))) is None
         assert follower.peer.terms() == [1]
 
-    def test_a_failed_sync_is_not_acknowledged(self) -> None:
+    def test_does_not_acknowledge_failed_sync(self) -> None:
         follower = Follower(1)
         follower.peer.log.fail(OSError("no space left"))
         assert follower.send(append(1, 1, 1, 0, entry(2, 1))) is None
@@ -317,14 +317,14 @@ class TestFollower:
             "itself",
         ],
     )
-    def test_an_impossible_message_is_dropped(self, frames: list[bytes]) -> None:
+    def test_drops_invalid_request(self, frames: list[bytes]) -> None:
         follower = Follower(1)
         assert follower.send(frames) is None
         assert follower.peer.running.dropped["malformed message"] == 1
         assert follower.peer.terms() == [1]
 
     @pytest.mark.parametrize("message_id", [b"", b"\1\2\3\4", bytes(12)])
-    def test_the_id_of_a_peer_message_has_1_to_3_bytes(self, message_id: bytes) -> None:
+    def test_drops_invalid_message_id(self, message_id: bytes) -> None:
         follower = Follower(1)
         follower.peer.deliver("", [b"leader", message_id, *append(1, 1, 1, 1)])
         follower.cluster.run(0.0)
@@ -332,7 +332,7 @@ class TestFollower:
         assert follower.commit_index == 0
 
 
-def test_a_stored_reply_belongs_to_a_term() -> None:
+def test_cached_reply_is_scoped_to_term() -> None:
     """Otherwise, a later request with the same identity and message id would get it."""
     follower = Follower(1)
     assert follower.send(append(1, 1, 1, 0, entry(2, 1)), 7) == (1, True, None, None)
@@ -343,7 +343,7 @@ def test_a_stored_reply_belongs_to_a_term() -> None:
 class TestLeader:
     """The rules for leaders in figure 2, with replies that are late, repeated or reordered."""
 
-    def test_a_success_of_an_older_term_is_the_answer_to_something_else(self) -> None:
+    def test_ignores_success_from_older_term(self) -> None:
         """A follower that got the append is in its term, so this reply does not acknowledge it.
 
         Found by random membership changes, when a new link had the same identity and message id.
@@ -377,7 +377,7 @@ class TestLeader:
 class TestLinks:
     """A link has one pending request, and repeats it with the same id (docs/protocol.md, "Between peers")."""
 
-    def test_repeats_the_same_message_until_it_is_answered(self) -> None:
+    def test_retransmits_same_message(self) -> None:
         cluster = VirtualCluster(2)
         cluster.start()
         leader = cluster.leader()
@@ -391,7 +391,7 @@ class TestLinks:
         assert 2 <= len(messages) <= 5
         assert messages[-1] == messages[-2]
 
-    def test_ids_rise_by_one_and_wrap_to_0(self) -> None:
+    def test_message_ids_increment_and_wrap(self) -> None:
         link = RemotePeer("2", 8192, count(1))
         entries = EntryBatch.empty(1)
         assert link.request([b"?"], entries, 0.05, 0.0) == ([b"\1", b"?"], entries)
@@ -407,7 +407,7 @@ class TestLinks:
         for expected in (b"\xff\xff\xff", b"\0", b"\1"):
             assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
 
-    def test_a_reply_answers_the_requests_before_it_as_well(self) -> None:
+    def test_acknowledgements_are_cumulative(self) -> None:
         link = RemotePeer("2", 8192, count(1))
         for number in range(3):
             link.request([b"+"], None, 0.1, number / 100)
@@ -420,7 +420,7 @@ class TestLinks:
         link.close_requests(1, 0.25)
         assert link.deadline == math.inf
 
-    def test_an_idle_leader_sends_a_heartbeat_70_ms_after_the_last_reply(self) -> None:
+    def test_idle_heartbeat_interval(self) -> None:
         """Heartbeats prevent elections (section 5.2)."""
         cluster = VirtualCluster(2, delay=0.0)
         cluster.start()
@@ -431,7 +431,7 @@ class TestLinks:
         assert len(cluster.sent) - before == pytest.approx(100, abs=3)
 
     @pytest.mark.parametrize(("role", "expected"), [("leader", ["2", "3"]), ("candidate", [])])
-    def test_only_a_leader_reconnects_when_its_role_ends(self, role: str, expected: list[str]) -> None:
+    def test_only_former_leader_reconnects(self, role: str, expected: list[str]) -> None:
         cluster = VirtualCluster(3)
         cluster.peers["1"].set_log(1)
         cluster.start("1", "2")
@@ -446,7 +446,7 @@ class TestLinks:
         assert sorted(resets) == expected
 
 
-def test_a_follower_that_has_lost_its_data_is_not_asked_in_a_loop(caplog: pytest.LogCaptureFixture) -> None:
+def test_rolled_back_follower_gets_only_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
     """The leader cannot repair it in its term. It logs that once, and sends only heartbeats.
 
     See docs/faults.md, row 28.

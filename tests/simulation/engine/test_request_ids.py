@@ -48,7 +48,7 @@ def go_on(cluster: VirtualCluster, seconds: float = 2.0) -> None:
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR, 10**8])
 @pytest.mark.parametrize("duration", [2.0, 15.0])
-def test_a_clock_that_jumps_and_comes_back(cluster: VirtualCluster, step: float, duration: float) -> None:
+def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float) -> None:
     leader = cluster.leader()
     request_id = cluster.update(leader.id, b"data")
     go_on(cluster)
@@ -63,7 +63,7 @@ def test_a_clock_that_jumps_and_comes_back(cluster: VirtualCluster, step: float,
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_a_clock_that_is_wrong_at_a_restart(cluster: VirtualCluster, step: float) -> None:
+def test_deduplicates_with_wrong_clock_at_restart(cluster: VirtualCluster, step: float) -> None:
     request_id = cluster.update(cluster.leader().id, b"data")
     go_on(cluster)
     cluster.crash(*cluster.ids)
@@ -77,7 +77,7 @@ def test_a_clock_that_is_wrong_at_a_restart(cluster: VirtualCluster, step: float
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_a_next_leader_whose_clock_was_wrong(cluster: VirtualCluster, step: float) -> None:
+def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, step: float) -> None:
     leader = cluster.leader()
     request_id = cluster.update(leader.id, b"data")
     cluster.run(0.1)
@@ -92,7 +92,7 @@ def test_a_next_leader_whose_clock_was_wrong(cluster: VirtualCluster, step: floa
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_a_leader_that_has_a_snapshot_in_the_place_of_the_update(cluster: VirtualCluster, step: float) -> None:
+def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: float) -> None:
     """The snapshot contains the request ids."""
     leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
@@ -111,7 +111,7 @@ def test_a_leader_that_has_a_snapshot_in_the_place_of_the_update(cluster: Virtua
     go_on(cluster)
 
 
-def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(cluster: VirtualCluster) -> None:
+def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster) -> None:
     """If the answer to Capabilities takes too long, it sends the snapshot without the request ids, as to zmq-raft."""
     leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
@@ -130,7 +130,7 @@ def test_a_leader_that_does_not_know_yet_that_a_peer_is_ours(cluster: VirtualClu
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_a_new_peer_gets_the_request_ids_as_well(cluster: VirtualCluster, step: float) -> None:
+def test_learner_copies_request_ids(cluster: VirtualCluster, step: float) -> None:
     """The new peer reads the snapshot as a client does, so the leader's clock cannot help it."""
     request_id = cluster.update(cluster.leader().id, b"data")
     go_on(cluster)
@@ -148,7 +148,7 @@ def test_a_new_peer_gets_the_request_ids_as_well(cluster: VirtualCluster, step: 
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_a_jump_that_goes_back_by_itself_has_no_effect(
+def test_transient_clock_jump_has_no_effect(
     cluster: VirtualCluster, step: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The leader's clock is 9 hours off for 2.5 s. This once made the leader refuse every update for an hour."""
@@ -167,7 +167,7 @@ def test_a_jump_that_goes_back_by_itself_has_no_effect(
     assert "clock" not in caplog.text
 
 
-def test_a_leader_whose_clock_stays_wrong_hands_over(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_lasting_clock_jump_transfers_leadership(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
     leader = cluster.leader()
     go_on(cluster, 0.5)
     leader.clock_step = 9 * HOUR
@@ -184,7 +184,7 @@ def test_a_leader_whose_clock_stays_wrong_hands_over(cluster: VirtualCluster, ca
     assert leader.role == "leader"
 
 
-def test_a_leader_without_others_believes_its_clock() -> None:
+def test_single_node_accepts_clock_jump() -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     cluster.leader()
@@ -197,7 +197,7 @@ def test_a_leader_without_others_believes_its_clock() -> None:
     assert cluster.leader().term == 1
 
 
-def test_more_updates_than_ids_that_may_be_remembered(caplog: pytest.LogCaptureFixture) -> None:
+def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> None:
     """Most new updates and all membership changes used to be refused in this case."""
     cluster = VirtualCluster(3)
     for peer in cluster.peers.values():
@@ -229,7 +229,7 @@ def test_more_updates_than_ids_that_may_be_remembered(caplog: pytest.LogCaptureF
     ("age", "reason"),
     [(HOUR * 9, "too old, or the clock of the client is behind"), (-HOUR, "the clock of the client is ahead")],
 )
-def test_the_log_says_which_clock_is_wrong(
+def test_logs_which_clock_is_wrong(
     cluster: VirtualCluster, caplog: pytest.LogCaptureFixture, age: float, reason: str
 ) -> None:
     go_on(cluster, 0.5)
@@ -242,7 +242,7 @@ def test_the_log_says_which_clock_is_wrong(
     assert reason in record.getMessage()
 
 
-def test_a_writer_cannot_ratchet_the_window(cluster: VirtualCluster) -> None:
+def test_writer_cannot_ratchet_window(cluster: VirtualCluster) -> None:
     first = cluster.update(cluster.leader().id, b"data")
     accepted = [step for step in range(1, 80) if repeat(cluster, new_request_id(cluster.wall + 890 * step))]
     go_on(cluster)
@@ -250,7 +250,7 @@ def test_a_writer_cannot_ratchet_the_window(cluster: VirtualCluster) -> None:
     assert repeat(cluster, first) == 2
 
 
-def test_a_flood_of_future_ids_refuses_nobody() -> None:
+def test_flood_of_future_ids_does_not_block_updates() -> None:
     cluster = VirtualCluster(3)
     for peer in cluster.peers.values():
         peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)

@@ -23,14 +23,14 @@ def status(cluster: VirtualCluster, peer_id: str) -> dict[str, object]:
     return cluster.peers[peer_id].running.status(cluster.now)
 
 
-def test_a_value_belongs_to_the_range_that_ends_with_it() -> None:
+def test_histogram_bounds_are_inclusive() -> None:
     histogram = Histogram([1, 10])
     for value in (0, 1, 2, 10, 11):
         histogram.add(value)
     assert histogram.to_value() == {"counts": [2, 2, 1], "sum": 24}
 
 
-def test_a_leader_measures_its_commits_and_followers(cluster: VirtualCluster) -> None:
+def test_leader_reports_commit_and_follower_metrics(cluster: VirtualCluster) -> None:
     leader = cluster.leader().id
     for _ in range(3):
         cluster.commit(b"data")
@@ -47,7 +47,7 @@ def test_a_leader_measures_its_commits_and_followers(cluster: VirtualCluster) ->
         assert follower["roundTripSeconds"] == pytest.approx(2 * DELAY)
 
 
-def test_batches_that_a_lost_leader_has_not_committed_do_not_count(cluster: VirtualCluster) -> None:
+def test_uncommitted_batches_are_not_measured(cluster: VirtualCluster) -> None:
     old = cluster.leader()
     cluster.partition([peer_id for peer_id in cluster.ids if peer_id != old.id])
     cluster.update(old.id, b"lost")
@@ -59,7 +59,7 @@ def test_batches_that_a_lost_leader_has_not_committed_do_not_count(cluster: Virt
     assert sum(status(cluster, old.id)["commitSeconds"]["counts"]) == 0  # type: ignore[index]
 
 
-def test_a_new_leader_counts_as_a_change_on_every_peer(cluster: VirtualCluster) -> None:
+def test_all_peers_count_leader_change(cluster: VirtualCluster) -> None:
     before = {peer_id: status(cluster, peer_id)["leaderChanges"] for peer_id in cluster.ids}
     cluster.transfer(None)
     cluster.run(1.0)
@@ -70,7 +70,7 @@ def test_a_new_leader_counts_as_a_change_on_every_peer(cluster: VirtualCluster) 
         assert told["contactSeconds"] < 0.1  # type: ignore[operator]
 
 
-def test_a_peer_says_how_long_it_has_heard_nobody(cluster: VirtualCluster) -> None:
+def test_reports_time_since_last_contact(cluster: VirtualCluster) -> None:
     follower = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
     cluster.partition()
     cluster.run(5.0)

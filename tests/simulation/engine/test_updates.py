@@ -33,13 +33,13 @@ def replies(cluster: VirtualCluster, request_id: bytes) -> list[tuple[object, ..
     ]
 
 
-def test_a_committed_update_is_answered_once_with_its_index(cluster: VirtualCluster) -> None:
+def test_committed_update_gets_one_reply(cluster: VirtualCluster) -> None:
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(1.0)
     assert replies(cluster, request_id) == [(True, 2)]
 
 
-def test_it_is_answered_only_when_a_majority_has_it_on_disk(cluster: VirtualCluster) -> None:
+def test_no_reply_without_quorum(cluster: VirtualCluster) -> None:
     leader = cluster.leader()
     cluster.partition()
     request_id = cluster.update(leader.id, b"data")
@@ -48,7 +48,7 @@ def test_it_is_answered_only_when_a_majority_has_it_on_disk(cluster: VirtualClus
     assert replies(cluster, request_id) == []
 
 
-def test_a_repeated_id_gets_the_same_index_whatever_its_data(cluster: VirtualCluster) -> None:
+def test_retry_returns_same_index_regardless_of_data(cluster: VirtualCluster) -> None:
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
     cluster.update(cluster.leader().id, b"other data", request_id)
@@ -57,7 +57,7 @@ def test_a_repeated_id_gets_the_same_index_whatever_its_data(cluster: VirtualClu
     assert cluster.leader().log.last_index == 2
 
 
-def test_a_repeated_id_is_known_to_the_next_leader_and_after_restarts(cluster: VirtualCluster) -> None:
+def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
     """The leader dies after the commit, and the client repeats the update (docs/faults.md, row 42)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
@@ -69,7 +69,7 @@ def test_a_repeated_id_is_known_to_the_next_leader_and_after_restarts(cluster: V
     assert sum(entry.request_id == request_id for entry in cluster.leader().entries()) == 1
 
 
-def test_a_repetition_before_the_commit_is_accepted_and_answered_on_its_own_route(cluster: VirtualCluster) -> None:
+def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster) -> None:
     """The final reply goes to the connection that asked last (docs/faults.md, row W22)."""
     leader = cluster.leader()
     routes: list[bytes] = []
@@ -94,7 +94,7 @@ def test_a_repetition_before_the_commit_is_accepted_and_answered_on_its_own_rout
     assert leader.log.last_index == 2
 
 
-def test_an_update_that_takes_long_is_accepted_once_in_between(cluster: VirtualCluster) -> None:
+def test_slow_update_gets_one_accepted_reply(cluster: VirtualCluster) -> None:
     leader = cluster.leader()
     cluster.partition()
     request_id = cluster.update(leader.id, b"data")
@@ -126,7 +126,7 @@ def state_data(cluster: VirtualCluster) -> list[bytes]:
     return [entry.data for entry in cluster.leader().applied if entry.is_state]
 
 
-def test_many_updates_get_one_reply_with_the_last_index(cluster: VirtualCluster) -> None:
+def test_batch_gets_one_reply_with_last_index(cluster: VirtualCluster) -> None:
     updates = new_updates(cluster, b"one", b"two", b"three")
     message_id = request_updates(cluster, *updates)
     cluster.run(0.1)
@@ -139,7 +139,7 @@ def test_many_updates_get_one_reply_with_the_last_index(cluster: VirtualCluster)
     assert len(state_data(cluster)) == 3
 
 
-def test_many_updates_that_are_not_at_consecutive_indexes_have_to_be_sent_one_by_one(cluster: VirtualCluster) -> None:
+def test_rejects_batch_with_non_consecutive_indexes(cluster: VirtualCluster) -> None:
     """The client cannot know which index is whose. Those that are new are in the log anyway, each once."""
     first, second, third = new_updates(cluster, b"one", b"two", b"three")
     cluster.update(cluster.leader().id, second[1], second[0])
@@ -151,7 +151,7 @@ def test_many_updates_that_are_not_at_consecutive_indexes_have_to_be_sent_one_by
     assert state_data(cluster) == [b"two", b"one", b"three", b"four"]
 
 
-def test_one_wrong_update_among_many_is_not_acknowledged(cluster: VirtualCluster) -> None:
+def test_rejects_batch_with_expired_id(cluster: VirtualCluster) -> None:
     good, late = new_updates(cluster, b"good", b"late")
     message_id = request_updates(cluster, (new_request_id(cluster.wall - 9 * HOUR), b"old"), good)
     other_id = request_updates(cluster, late, (new_request_id(cluster.wall - 9 * HOUR), b"old"))
@@ -160,7 +160,7 @@ def test_one_wrong_update_among_many_is_not_acknowledged(cluster: VirtualCluster
     assert state_data(cluster) == [b"good", b"late"]
 
 
-def test_a_leader_that_loses_its_leadership_refuses_many_updates_at_once(cluster: VirtualCluster) -> None:
+def test_leadership_loss_rejects_batch(cluster: VirtualCluster) -> None:
     cluster.partition()
     updates = new_updates(cluster, b"one", b"two")
     message_id = request_updates(cluster, *updates)
@@ -175,7 +175,7 @@ def test_a_leader_that_loses_its_leadership_refuses_many_updates_at_once(cluster
     assert state_data(cluster) == [b"one", b"two"]
 
 
-def test_an_update_that_is_too_large_does_not_hold_up_the_others() -> None:
+def test_oversized_update_does_not_block_rest_of_batch() -> None:
     """By itself, it is ignored. The client waits only for this one then."""
     cluster = VirtualCluster(3, max_log_entry_data_size=100)
     cluster.start()
@@ -185,7 +185,7 @@ def test_an_update_that_is_too_large_does_not_hold_up_the_others() -> None:
     assert state_data(cluster) == [b"one", b"three"]
 
 
-def test_too_many_updates_in_one_message_are_malformed(cluster: VirtualCluster) -> None:
+def test_drops_batch_over_count_limit(cluster: VirtualCluster) -> None:
     message_id = request_updates(cluster, *new_updates(cluster, *[b"x"] * (UPDATES_MAX + 1)))
     cluster.run(0.1)
     assert replies(cluster, message_id) == []
@@ -195,7 +195,7 @@ def test_too_many_updates_in_one_message_are_malformed(cluster: VirtualCluster) 
 # --- other peers ------------------------------------------------------------------------------------------------------
 
 
-def test_who_does_not_know_the_leader_says_so() -> None:
+def test_rejects_update_without_known_leader() -> None:
     cluster = VirtualCluster(3)
     cluster.start("1")
     cluster.run(0.1)
@@ -215,7 +215,7 @@ def test_who_does_not_know_the_leader_says_so() -> None:
         (-0.26 * HOUR, REFUSED_FOR_EVER),
     ],
 )
-def test_the_time_in_an_unknown_id_must_be_near(cluster: VirtualCluster, age_s: float, final: object) -> None:
+def test_request_id_time_window(cluster: VirtualCluster, age_s: float, final: object) -> None:
     """The time of a new id must be later than now - (8 h - 15 min), and earlier than now + 15 min."""
     request_id = new_request_id(cluster.wall - age_s)
     cluster.update(cluster.leader().id, b"data", request_id)
@@ -224,7 +224,7 @@ def test_the_time_in_an_unknown_id_must_be_near(cluster: VirtualCluster, age_s: 
 
 
 @pytest.mark.parametrize("ahead_s", [720 * HOUR, -720 * HOUR])
-def test_a_leader_with_a_wrong_clock_refuses_neither_its_own_program_nor_others(ahead_s: float) -> None:
+def test_leader_with_wrong_clock_accepts_local_and_remote_ids(ahead_s: float) -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     cluster.leader()
@@ -240,7 +240,7 @@ def test_a_leader_with_a_wrong_clock_refuses_neither_its_own_program_nor_others(
         assert replies(cluster, request_id)[0][0] is True
 
 
-def test_a_known_id_is_answered_however_old_it_looks(cluster: VirtualCluster) -> None:
+def test_known_id_bypasses_time_window(cluster: VirtualCluster) -> None:
     request_id = new_request_id(cluster.wall - 7.7 * HOUR)
     cluster.update(cluster.leader().id, b"data", request_id)
     # The id is too old for a new update, but not forgotten yet.
@@ -251,7 +251,7 @@ def test_a_known_id_is_answered_however_old_it_looks(cluster: VirtualCluster) ->
     assert replies(cluster, request_id) == [(True, 2), (True, 2)]
 
 
-def test_without_a_time_to_live_any_id_is_taken() -> None:
+def test_accepts_any_id_without_ttl() -> None:
     cluster = VirtualCluster(1, request_id_ttl=None)
     cluster.start()
     cluster.leader()
@@ -261,7 +261,7 @@ def test_without_a_time_to_live_any_id_is_taken() -> None:
     assert replies(cluster, request_id) == [(True, 2)]
 
 
-def test_an_id_that_was_forgotten_stays_refused_when_the_clock_is_set_back(cluster: VirtualCluster) -> None:
+def test_evicted_id_stays_rejected_after_clock_rollback(cluster: VirtualCluster) -> None:
     """Otherwise, a jump of the clock could let an update in twice (docs/faults.md, row W21)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
@@ -278,7 +278,7 @@ def test_an_id_that_was_forgotten_stays_refused_when_the_clock_is_set_back(clust
 
 
 @pytest.mark.parametrize("data", [b"", bytes(10 * 1024 * 1024 + 1)], ids=["empty", "too large"])
-def test_data_of_a_wrong_size_is_ignored(cluster: VirtualCluster, data: bytes) -> None:
+def test_drops_update_of_invalid_size(cluster: VirtualCluster, data: bytes) -> None:
     leader = cluster.leader()
     request_id = cluster.update(leader.id, data)
     cluster.run(0.1)
@@ -287,7 +287,7 @@ def test_data_of_a_wrong_size_is_ignored(cluster: VirtualCluster, data: bytes) -
     assert leader.log.last_index == 1
 
 
-def test_a_leader_that_steps_down_tells_who_waits(cluster: VirtualCluster) -> None:
+def test_step_down_rejects_pending_updates(cluster: VirtualCluster) -> None:
     leader = cluster.leader()
     others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
     cluster.partition(others)
@@ -297,7 +297,7 @@ def test_a_leader_that_steps_down_tells_who_waits(cluster: VirtualCluster) -> No
     assert all(replies(cluster, request_id)[-1] == (False, None) for request_id in waiting)
 
 
-def test_an_update_that_came_with_the_end_of_leadership_is_not_stamped_with_a_later_term(
+def test_queued_update_is_not_appended_in_later_term(
     cluster: VirtualCluster,
 ) -> None:
     """An update that was queued in one term must not be written in another (docs/faults.md, row 14)."""
@@ -314,7 +314,7 @@ def test_an_update_that_came_with_the_end_of_leadership_is_not_stamped_with_a_la
     assert replies(cluster, request_id) == [(False, other)]
 
 
-def test_what_a_leader_without_a_majority_holds_is_bounded(cluster: VirtualCluster) -> None:
+def test_uncommitted_updates_are_bounded(cluster: VirtualCluster) -> None:
     """Further updates are dropped until there is room again (docs/faults.md, row W23)."""
     cluster.limits.uncommitted_count_max = 5
     leader = cluster.leader()
@@ -332,7 +332,7 @@ def test_what_a_leader_without_a_majority_holds_is_bounded(cluster: VirtualClust
 
 
 @pytest.mark.parametrize(("count_max", "size"), [(16, 1), (1000, 100)], ids=["count", "size"])
-def test_a_client_cannot_use_all_room(
+def test_update_quota_per_client(
     cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, count_max: int, size: int
 ) -> None:
     """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
@@ -356,7 +356,7 @@ def test_a_client_cannot_use_all_room(
         assert [bool(cluster.committed(each)) for each in others] == [True] * 6 + [False] * 2
 
 
-def test_the_bound_on_bytes_is_for_what_waits_now(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_limit_counts_only_pending_updates(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1000)
     for _ in range(10):
         request_ids = [cluster.update(cluster.leader().id, bytes(400)) for _ in range(2)]

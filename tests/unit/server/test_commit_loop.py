@@ -94,7 +94,7 @@ def update(request_id: bytes | None = None, data: bytes = b"data", identity: byt
     return [identity, request_id or new_request_id(NOW), b"=", SECRET, data]
 
 
-def test_a_new_update_becomes_the_next_entry(loop: ModuleType) -> None:
+def test_new_update_becomes_next_entry(loop: ModuleType) -> None:
     leader = Leader(loop)
     leader.open(7, 11)
     first, second = update(), update(data=b"more")
@@ -113,7 +113,7 @@ def test_a_new_update_becomes_the_next_entry(loop: ModuleType) -> None:
     assert (len(leader.waiting), leader.waiting.size) == (0, 0)
 
 
-def test_what_was_taken_stays_only_for_the_same_term_and_index(loop: ModuleType) -> None:
+def test_batch_survives_only_same_term_and_index(loop: ModuleType) -> None:
     leader = Leader(loop)
     leader.open(7, 11)
     leader.add(update())
@@ -130,7 +130,7 @@ def test_what_was_taken_stays_only_for_the_same_term_and_index(loop: ModuleType)
     assert leader.taken() == []
 
 
-def test_many_ids_in_one_batch(loop: ModuleType) -> None:
+def test_batch_with_many_ids(loop: ModuleType) -> None:
     leader = Leader(loop)
     leader.open(room_count=10_000, room_size=10**9)
     ids = [new_request_id(NOW) for _ in range(5000)]
@@ -142,7 +142,7 @@ def test_many_ids_in_one_batch(loop: ModuleType) -> None:
     assert [reply[1] for reply in leader.replies] == ids
 
 
-def test_who_asks_again_replaces_who_asked_before(loop: ModuleType) -> None:
+def test_retry_replaces_waiting_client(loop: ModuleType) -> None:
     waiting, replies = loop.WaitingUpdates(), loop.ReplyQueue()
     request_id = new_request_id(NOW)
     waiting.add(5, b"old", request_id, 100)
@@ -162,7 +162,7 @@ def test_who_asks_again_replaces_who_asked_before(loop: ModuleType) -> None:
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("identity", [b"12345", b"an identity that is longer than what libzmq makes"])
-def test_indexes_are_packed_as_node_does(loop: ModuleType, index: int, packed: str, identity: bytes) -> None:
+def test_index_encoding_matches_node(loop: ModuleType, index: int, packed: str, identity: bytes) -> None:
     waiting, replies = loop.WaitingUpdates(), loop.ReplyQueue()
     request_id = new_request_id(NOW)
     waiting.add(index, identity, request_id, 1)
@@ -170,7 +170,7 @@ def test_indexes_are_packed_as_node_does(loop: ModuleType, index: int, packed: s
     assert list(replies) == [[identity, request_id, b"\1", bytes.fromhex(packed)]]
 
 
-def test_everything_comes_out_of_the_sockets(loop: ModuleType, sockets: Sockets) -> None:
+def test_drain_returns_all_other_messages(loop: ModuleType, sockets: Sockets) -> None:
     intake = Leader(loop).intake
     entries = [encode_entry(bytes(12), 2, 3, b"\xc0"), encode_entry(new_request_id(NOW), 0, 4, bytes(500))]
     append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
@@ -201,7 +201,7 @@ def test_everything_comes_out_of_the_sockets(loop: ModuleType, sockets: Sockets)
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_the_compiled_intake_takes_new_updates_out_of_the_socket(build: str, sockets: Sockets) -> None:
+def test_compiled_intake_consumes_new_updates(build: str, sockets: Sockets) -> None:
     leader = Leader(build_module("commit_loop", build))
     leader.open()
     new, known, longer = update(), update(), [*update(), b"", b"surplus", b"", b"", b"", b""]
@@ -216,7 +216,7 @@ def test_the_compiled_intake_takes_new_updates_out_of_the_socket(build: str, soc
     assert [entry.request_id for entry in leader.taken()] == [new[1], longer[1]]
 
 
-def test_a_turn_takes_a_limited_number_of_updates_however_they_come(loop: ModuleType, sockets: Sockets) -> None:
+def test_drain_limit_counts_batched_updates(loop: ModuleType, sockets: Sockets) -> None:
     """So a client with many in each message holds up neither heartbeats nor other clients."""
     leader = Leader(loop)
     leader.open()
@@ -230,7 +230,7 @@ def test_a_turn_takes_a_limited_number_of_updates_however_they_come(loop: Module
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_updates_stay_in_order_if_some_of_them_are_known(build: str, sockets: Sockets) -> None:
+def test_partly_known_batch_keeps_order(build: str, sockets: Sockets) -> None:
     """After an election, a client repeats all its messages, and the new leader may have the beginning of one."""
     leader = Leader(build_module("commit_loop", build))
     leader.open()
@@ -249,7 +249,7 @@ def test_updates_stay_in_order_if_some_of_them_are_known(build: str, sockets: So
     assert len(others) == 1
 
 
-def test_messages_that_are_not_taken_come_out_a_few_at_a_time(loop: ModuleType, sockets: Sockets) -> None:
+def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None:
     """However many messages wait, and however large they are, they never have to fit into memory at once."""
     data = bytes(8 * 1024 * 1024)
     messages = [
@@ -268,7 +268,7 @@ def test_messages_that_are_not_taken_come_out_a_few_at_a_time(loop: ModuleType, 
     assert drained == [[messages[0][0], messages[1][0]], [b"\2"], [b"\3", b"\4", b"\5"], []]
 
 
-def test_messages_are_cut_off_where_they_are_too_large(loop: ModuleType, sockets: Sockets) -> None:
+def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType, sockets: Sockets) -> None:
     """A message without the right secret is cut after its fifth frame. One above the limit is cut after its first."""
     head = [b"\1", b"mine", SECRET]
     append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
@@ -304,7 +304,7 @@ def test_messages_are_cut_off_where_they_are_too_large(loop: ModuleType, sockets
     ]
 
 
-def test_a_huge_message_is_skipped_in_several_turns(loop: ModuleType, sockets: Sockets) -> None:
+def test_skips_huge_message_over_several_calls(loop: ModuleType, sockets: Sockets) -> None:
     """The turn ends before the message does, so a leader's heartbeats continue."""
     sockets.dealer.send_multipart([b"\1", b"mine", b"wrong", *[b""] * 600_000])
     sockets.dealer.send_multipart([b"\2", b"^", SECRET])
@@ -317,7 +317,7 @@ def test_a_huge_message_is_skipped_in_several_turns(loop: ModuleType, sockets: S
     assert others == [([b"12345", b"\2", b"^", SECRET], None)]
 
 
-def test_a_flood_of_clients_without_the_secret_is_only_counted(loop: ModuleType, sockets: Sockets) -> None:
+def test_unauthenticated_flood_is_only_counted(loop: ModuleType, sockets: Sockets) -> None:
     """Messages without the secret must not cost more than reading them."""
     strangers = [[b"\1", b"^", b"wrong"], [b""], [b"\1", b"^"], [new_request_id(NOW), b"=", b"", b"data"]]
     for _ in range(100):
@@ -332,7 +332,7 @@ def test_a_flood_of_clients_without_the_secret_is_only_counted(loop: ModuleType,
     assert intake.flood_count == 0
 
 
-def test_connections_are_known_by_the_secret(loop: ModuleType) -> None:
+def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> None:
     """Each connection that has sent it is reported once. One that floods the peer without it can be cut."""
     intake, known = Leader(loop).intake, []
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
@@ -358,7 +358,7 @@ def test_connections_are_known_by_the_secret(loop: ModuleType) -> None:
             dealer.close(0)
 
 
-def test_messages_that_a_key_does_not_allow_are_set_apart(loop: ModuleType, sockets: Sockets) -> None:
+def test_drain_separates_denied_messages(loop: ModuleType, sockets: Sockets) -> None:
     """Connections within a process have no keys, so only the type decides here."""
     leader, asked = Leader(loop), []
     leader.open()
@@ -384,7 +384,7 @@ def test_messages_that_a_key_does_not_allow_are_set_apart(loop: ModuleType, sock
     assert leader.intake.drain(sockets.router, 100, SIZE_MAX, allows) == leader.intake.denied == []
 
 
-def test_replies_go_out_in_order(loop: ModuleType, sockets: Sockets) -> None:
+def test_replies_keep_order(loop: ModuleType, sockets: Sockets) -> None:
     sockets.dealer.send(b"hello")
     sockets.router.recv_multipart()
     replies, waiting = loop.ReplyQueue(), loop.WaitingUpdates()
@@ -407,7 +407,7 @@ def test_replies_go_out_in_order(loop: ModuleType, sockets: Sockets) -> None:
     assert [sockets.dealer.recv_multipart() for _ in expected] == expected
 
 
-def test_messages_with_entries_are_sent_whole(zmq_io: ModuleType, sockets: Sockets) -> None:
+def test_send_message_appends_entries(zmq_io: ModuleType, sockets: Sockets) -> None:
     entries = EntryBatch.from_frames(5, [encode_entry(new_request_id(), 0, 1, bytes(size)) for size in (1, 33, 5000)])
     for batch in (entries, entries.slice(6, 7), EntryBatch.empty(1), None):
         assert zmq_io.send_message(sockets.dealer, [b"\1", b"", b"x" * 100], batch)
@@ -418,7 +418,7 @@ def test_messages_with_entries_are_sent_whole(zmq_io: ModuleType, sockets: Socke
         assert sockets.router.recv_multipart()[1:] == [*expected, b"the end"]
 
 
-def test_a_message_without_room_is_not_sent_at_all(zmq_io: ModuleType) -> None:
+def test_send_message_is_atomic_at_high_water_mark(zmq_io: ModuleType) -> None:
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
         dealer.sndhwm = 1
         router.rcvhwm = 1
@@ -435,7 +435,7 @@ def test_a_message_without_room_is_not_sent_at_all(zmq_io: ModuleType) -> None:
         assert zmq_io.receive_messages(router, 10) == []
 
 
-def test_at_most_so_many_messages_are_received(zmq_io: ModuleType, sockets: Sockets) -> None:
+def test_receive_messages_respects_limit(zmq_io: ModuleType, sockets: Sockets) -> None:
     for number in range(5):
         sockets.dealer.send_multipart([b"%d" % number, b""])
     received: list[list[bytes]] = []
@@ -447,7 +447,7 @@ def test_at_most_so_many_messages_are_received(zmq_io: ModuleType, sockets: Sock
     assert zmq_io.receive_messages(sockets.router, 2) == []
 
 
-def test_a_closed_socket_is_an_error(zmq_io: ModuleType, loop: ModuleType) -> None:
+def test_closed_socket_raises(zmq_io: ModuleType, loop: ModuleType) -> None:
     pair = Sockets()
     pair.close()
     with pytest.raises(zmq.ZMQError):
@@ -459,7 +459,7 @@ def test_a_closed_socket_is_an_error(zmq_io: ModuleType, loop: ModuleType) -> No
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_both_twins_do_the_same(build: str, seed: int) -> None:
+def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
     """After each random operation, both twins are in the same state."""
     random = Random(seed)
     leaders = [Leader(build_module("commit_loop", PURE)), Leader(build_module("commit_loop", build))]
@@ -499,9 +499,7 @@ def test_both_twins_do_the_same(build: str, seed: int) -> None:
                 leader.replies = leader.loop.ReplyQueue()
 
 
-def test_an_update_is_admitted_alike_whether_it_is_offered_to_the_intake_or_not(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiled intake takes only what `ClientRequests` would take as well, and with the same result."""
     monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 5000)
     random = Random(seed)

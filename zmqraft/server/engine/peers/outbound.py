@@ -45,7 +45,7 @@ _CONFIG_RETRY = 1.0
 #: How long the answer counts for a peer that hears no leader, in seconds. It then reads the same in the log.
 _NAMED_DURATION = 60.0
 #: How long a snapshot waits for a peer to answer whether it is ours, in seconds.
-_CAPABILITIES_PATIENCE = 0.15
+_CAPABILITIES_TIMEOUT = 0.15
 #: A connection is replaced if responses are overdue for this many seconds. The kernel notices most dead connections
 #: by itself, but not those behind a proxy.
 _SILENCE_TIMEOUT = 2.5
@@ -56,7 +56,7 @@ _BANDWIDTH_MIN = 1_000_000
 #: How many bytes of its program's updates a follower passes on in one message. A single update may be larger.
 _FORWARD_SIZE_MAX = 256 * 1024
 #: After this many repetitions, a snapshot starts anew: another program may be running at the peer's url by now.
-_CHUNK_REPEATS_MAX = 20
+_CHUNK_RETRIES_MAX = 20
 
 
 class LinkAction(NamedTuple):
@@ -454,7 +454,7 @@ class OutboundRpcs:
             peer.ask_soon(now)
         if peer.snapshot is not None:
             peer.snapshot.repeats += 1
-            if peer.snapshot.repeats > _CHUNK_REPEATS_MAX:
+            if peer.snapshot.repeats > _CHUNK_RETRIES_MAX:
                 peer.snapshot = None
                 peer.give_up()
         if peer.may_resend:
@@ -606,7 +606,7 @@ class OutboundRpcs:
             if not peer.is_zmqraft and now < peer.snapshot_at:
                 if peer.snapshot_at < math.inf:
                     return None
-                peer.snapshot_at = now + _CAPABILITIES_PATIENCE
+                peer.snapshot_at = now + _CAPABILITIES_TIMEOUT
                 return self._ask_capabilities(peer, now)
             peer.snapshot_at = math.inf
             peer.snapshot = OutgoingSnapshot(

@@ -21,7 +21,7 @@ from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
 
 #: How many requests may be outstanding to one of our own peers. It gets the second one while it syncs the first.
-_OWN_WINDOW = 2
+_WINDOW = 2
 #: Messages grow while they occupy the link for less than half of this many seconds, and shrink if they take longer.
 _TRANSFER_TIME = 0.07
 #: A slow response to a whole request may be due to the disk, so it does not shrink messages below this many bytes.
@@ -115,7 +115,7 @@ class RemotePeer:
         outstanding = len(self.outstanding)
         if not outstanding:
             return True
-        if outstanding >= _OWN_WINDOW or self.fragments is not None:
+        if outstanding >= _WINDOW or self.fragments is not None:
             return False
         return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
