@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
 
@@ -238,6 +238,20 @@ class TestGrowth:
         assert (four.members, cluster.leader().members) == ("123 1234", "123")
         cluster.heal()
         cluster.run_until(lambda: all(peer.members == "1234" for peer in cluster.alive), 5.0)
+
+    def test_rejected_learner_does_not_block_others(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """4 has the address of a dead member."""
+        cluster, (*members, dead) = running()
+        cluster.crash(dead.id)
+        monkeypatch.setattr("support.virtual_cluster.url_of", lambda id: url_of(dead.id if id == "4" else id))
+        listing = "".join(peer.id for peer in members) + "45"
+        for peer in (cluster.add("4", listing), cluster.add("5", listing)):
+            peer.start()
+        cluster.run(3.0)
+        for peer in members:
+            restart(peer, listing=listing)
+        cluster.run(10.0)
+        assert cluster.leader().members == "1235"
 
     def test_peer_list_never_removes_or_adds_absent_peers(self) -> None:
         cluster, peers = running()

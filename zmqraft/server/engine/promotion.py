@@ -76,11 +76,13 @@ class Promotion:
         if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
             return None
         ready = {id for id, each in self._poller.recent(now).items() if _is_ready(id, each)}
-        if added := [(peer_id, url) for peer_id, url in self._new_listed().items() if peer_id in ready]:
-            # The list may contradict the members, for example by giving the url of one to a new id.
-            with contextlib.suppress(ChangeRefusedError):
-                return change_to(raft.configuration, [*raft.configuration.peers, *added])
-        return None
+        change = None
+        for peer_id, url in self._new_listed().items():
+            if peer_id in ready:
+                # The list may contradict the members, for example by giving the url of one to a new id.
+                with contextlib.suppress(ChangeRefusedError):
+                    change = change_to(raft.configuration, [*(change or raft.configuration).peers, (peer_id, url)])
+        return change
 
     def may_begin(self, change: ClusterConfiguration, now: float) -> bool:
         """Return whether an operator's change may be appended now.
