@@ -201,7 +201,8 @@ def _majority(cluster: Cluster) -> Iterator[Finding]:
 def _admission(cluster: Cluster) -> Iterator[Finding]:
     empty = [peer.id for peer in cluster.waiting]
     logs = [(peer.answer.log.last_index, peer.id) for peer in cluster.up if peer.answer.log and peer.id not in empty]
-    if any(index for index, _ in logs) and len(cluster.members) - len(empty) < cluster.quorum:
+    has_data = any(index for index, _ in logs)
+    if has_data and len(cluster.members) - len(empty) < cluster.quorum:
         yield Finding(
             "majority without data",
             tuple(empty),
@@ -221,6 +222,8 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         down = set(awaited) - {each.id for each in cluster.present}
         if not awaited:
             remedy = "It takes part as soon as it has copied the log of a leader. Replace no other peer until then."
+        elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
+            remedy = f"Restart {peer.id} with the current list of peers, which zmqraft config {cluster.option} prints."
         elif not down:
             remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
         elif admission["state"] == "bootstrapping":

@@ -223,6 +223,10 @@ def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
         ("objects unusable", (follower,)),
         ("no objects", others),
     }
+    # A wiped member whose list has only former members must not be told to start them, or to bootstrap.
+    lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
+    (outdated,) = findings(follower, admission=lost)
+    assert "current list of peers" in outdated.remedy
     assert found(leader, log={"is_leader": False}) == {("no leader", ())}
     assert found(follower, log={"last_applied": -20_000}) == {("behind", (follower,))}
     consumers = {"bill": 9, "billing": 1, "state": 1}
