@@ -309,7 +309,7 @@ def test_a_damaged_record_stops(damage: bytes, part: str) -> None:
     message = str(caught.value)
     assert f"/raft.pers: the record at offset {offset} is damaged" in message
     assert part in message
-    assert "backup" in message
+    assert "backup only if" in message, "a single peer that starts from an old copy can lose acknowledged writes"
     assert "\n" not in message
     assert disk.content("/raft.pers") == content
 

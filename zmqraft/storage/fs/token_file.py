@@ -17,9 +17,10 @@ import msgpack
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.file_system import FileSystem
 
-#: What to do about damaged files. Never suggest to wipe a peer and restart it under the same id: it may have voted.
+#: What to do about damaged files. An old copy is not safe while others run: it has forgotten votes, and cannot tell.
 REMEDY: Final = (
-    "restore the data directory from a backup, or remove this peer from the cluster and add a new one under another id"
+    "move the data directory away and restart the peer, which then copies the log from the others. Restore a backup "
+    "only if no other peer has the data"
 )
 
 _HEAD: Final = struct.Struct("<4sI")
