@@ -126,8 +126,8 @@ def connections_between(network: NamespaceNetwork, peers: list[str]) -> set[Conn
     return {each for each in network.connections(*peers) if each.target in peers}
 
 
-def wait_until_closed(network: NamespaceNetwork, dead: set[Connection]) -> None:
-    deadline = time.monotonic() + RECONNECT_S
+def wait_until_closed(network: NamespaceNetwork, dead: set[Connection], timeout_s: float = RECONNECT_S) -> None:
+    deadline = time.monotonic() + timeout_s
     while dead := dead & network.connections(*{each.source for each in dead}):
         assert time.monotonic() < deadline, f"still open: {dead}"
         time.sleep(0.2)
@@ -163,10 +163,11 @@ def test_observers_clients_and_subscribers_replace_dead_connections(
     dead = network.connections(*USERS)
     assert {each.source for each in dead} == set(USERS)
     network.forget(dead)
+    # Without keepalive, the timeouts of requests would close these connections, too, but only after 10 s.
+    wait_until_closed(network, dead, 7.0)
     index = apps.put("a", "after")
     apps.wait(["observer"], "'after' in kv", RECONNECT_S)
     apps.wait(["subscriber"], f"indexes[-1] >= {index}", RECONNECT_S)
-    wait_until_closed(network, dead)
     apps.settle()
 
 
