@@ -222,7 +222,7 @@ def _find_entry(log: FileLog, index: int) -> LogEntry:
     if index <= log.snapshot.index:
         raise ConfigurationError(
             f"entry {index} cannot be skipped: the state machine of this peer starts from a snapshot of entry "
-            f"{log.snapshot.index}, which contains it. If other peers fail on the entry, replace this peer"
+            f"{log.snapshot.index}, which contains it. If other peers fail on the entry, delete the data of this one"
         )
     entry = log.read(index, index, 1).entry(0)
     if entry.type is not EntryType.STATE:
