@@ -201,6 +201,17 @@ class TestRecovery:
             cluster.run_until(lambda: wiped.role == "follower")
             assert wiped.members == "123"
 
+    def test_early_snapshot_excludes_edited_peer_list(self) -> None:
+        """The state machine may still be far behind when the peer is admitted."""
+        cluster, (_, wiped, _) = running()
+        index = cluster.commit(b"second")
+        cluster.add("4", "1234").start()
+        cluster.change("1234")
+        restart(wiped, wiped=True, listing="12345")
+        cluster.run_until(lambda: wiped.role == "follower")
+        wiped.compact(index)
+        assert wiped.log.snapshot.context.peers == [(each, url_of(each)) for each in "123"]
+
     def test_rejects_change_that_needs_recovering_member(self) -> None:
         cluster, (leader, wiped, other) = running()
         cluster.cut = {(wiped.id, other.id)}

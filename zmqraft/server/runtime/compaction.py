@@ -465,4 +465,9 @@ def configuration_at(
     for at in reversed(log.config_indexes()):
         if at <= index:
             return ClusterConfiguration.from_value(decode_json(log.read(at, at, 0).payload(0))), at
+    if base[1] == 0 and (later := log.config_indexes()):
+        # A peer that has started without data has only its own list as the base, which may have been edited.
+        change, _ = configuration_at(later[0], log, base)
+        if change.is_joint or change.consumers:  # Otherwise, `zmqraft recover` may have written it.
+            return ClusterConfiguration(change.old or change.peers), 0
     return base
