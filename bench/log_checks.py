@@ -31,7 +31,7 @@ def log_check(directory: Path, entries: int, size_bytes: int) -> dict[str, float
     for batch in _batches(entries, size_bytes):
         log.append(batch)
         log.sync()
-        if log.wants_preparation:
+        if log.needs_preparation:
             log.prepare()
     append_s = time.perf_counter() - began
     log.close()

@@ -142,7 +142,7 @@ class LogBase(ABC):
         return self.request_index.forgotten_until
 
     @property
-    def lacks_requests(self) -> bool:
+    def lacks_request_ids(self) -> bool:
         """Whether the snapshot lacks request ids that the log still remembers, because it comes from zmq-raft."""
         return self.snapshot.requests_forgotten_until > self.requests_forgotten_until
 
@@ -256,7 +256,7 @@ class LogBase(ABC):
         return None
 
     @property
-    def wants_preparation(self) -> bool:
+    def needs_preparation(self) -> bool:
         """Whether `prepare` has something to do now."""
         return False
 

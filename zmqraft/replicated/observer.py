@@ -40,7 +40,7 @@ class Observation:
     state = "observer"
     error = None
     is_admitted = True
-    takes_proposals = False
+    accepts_proposals = False
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -70,7 +70,7 @@ class Proposals:
             return False
         with self._lock:
             is_first = not self._unsent  # otherwise the peer will take this one together with the others
-            if is_first and (self._task is None or not node.raft.takes_proposals):
+            if is_first and (self._task is None or not node.raft.accepts_proposals):
                 return False
             if len(self._under_way) >= _COUNT_MAX or request_id in self._under_way:
                 return False
@@ -119,5 +119,5 @@ class Proposals:
                 left_s = None if proposal.timeout is None else max(0.001, proposal.timeout - waited)
                 is_next = proposal.began >= reached and now < reached_at + _PATIENCE
                 is_early = waited < _PATIENCE or (is_next and (left_s is None or left_s > _PATIENCE))
-                if not (is_early and node.raft.takes_proposals) and self._under_way.pop(request_id, None) is not None:
+                if not (is_early and node.raft.accepts_proposals) and self._under_way.pop(request_id, None) is not None:
                     node.send(proposal.data, request_id, left_s, proposal.future)

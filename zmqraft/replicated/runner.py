@@ -20,7 +20,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.client.session.requests import ClusterInfo
 from zmqraft.protocol import new_request_id
 from zmqraft.protocol.keys import Keys
-from zmqraft.server.runtime.local_updates import PeersClient, PrivateContext
+from zmqraft.server.runtime.local_updates import InternalClient, PrivateContext
 
 __all__ = ["Connection", "Runner", "Task"]
 
@@ -91,4 +91,4 @@ class Runner(ABC):
 
     def connect_to_leader(self, peers: Mapping[str, str], secret: bytes) -> Connection:
         """Return a client of a cluster."""
-        return PeersClient(peers.items(), self.local_urls, secret=secret, keys=self.keys)
+        return InternalClient(peers.items(), self.local_urls, secret=secret, keys=self.keys)

@@ -219,7 +219,7 @@ def test_a_command_is_repeated_only_if_it_is_lost() -> None:
         is_closed=False,
         fail_overdue=lambda: None,
         now=lambda: now,
-        raft=SimpleNamespace(takes_proposals=True, propose=list),
+        raft=SimpleNamespace(accepts_proposals=True, propose=list),
         runner=SimpleNamespace(new_signal=lambda: SimpleNamespace(wait=wait), after_ready=lambda function: function()),
         send=lambda data, request_id, left_s, future: repeated.append((request_id, now)),
     )

@@ -524,7 +524,7 @@ def test_the_next_index_file_is_made_ahead(settings: Settings) -> None:
 def test_a_file_ahead_that_cannot_be_made_stops_the_peer(settings: Settings) -> None:
     class Unprepared(MemoryLog):
         @property
-        def wants_preparation(self) -> bool:
+        def needs_preparation(self) -> bool:
             return self.failure is None and self.last_index > 2
 
         def prepare(self) -> None:

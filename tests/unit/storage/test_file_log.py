@@ -248,11 +248,11 @@ def test_what_is_allocated_ahead_is_given_back() -> None:
 def test_room_is_made_ahead_where_the_rest_of_the_file_needs_it() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, allocation_size=400, capacity=64)
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     log.append(batch(1, 2))
-    assert log.wants_preparation
+    assert log.needs_preparation
     log.prepare()
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     before = disk.calls().count(("allocate", NEW))
     for index in range(3, 16):
         log.append(batch(index, index))
@@ -266,10 +266,10 @@ def test_room_that_another_thread_has_got_only_in_part_is_given_back_by_the_one_
     log.append(batch(1, 2))
     disk.error = lambda: OSError(errno.ENOSPC, "no room")
     disk.fail_call = "allocate"
-    assert log.wants_preparation
+    assert log.needs_preparation
     log.prepare()
     assert disk.calls()[-1] == ("allocate", NEW)
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     log.append(batch(3, 3))
     assert [call for call, _ in disk.calls()[-4:]] == ["truncate", "pwrite", "pwrite", "pwrite"]
     log.append(batch(4, 40))
@@ -503,11 +503,11 @@ def test_a_file_made_ahead_is_used() -> None:
     probe = ProbeFileSystem(SimulatedDisk())
     log = open_log(probe)
     log.append(batch(1, 3))
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     log.append(batch(4, 4))
-    assert log.wants_preparation
+    assert log.needs_preparation
     log.prepare()
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     log.prepare()
     assert probe.inner.kind(SPARE) == "file"
     assert ranges(log) == [(1, 4)]
@@ -557,7 +557,7 @@ def test_after_a_truncation_another_file_is_made_ahead() -> None:
     log.append(batch(1, 14))
     log.prepare()
     log.truncate_after(5)
-    assert log.wants_preparation
+    assert log.needs_preparation
     log.prepare()
     log.append(batch(6, 17, 2))
     log.sync()
@@ -595,7 +595,7 @@ def test_a_file_that_cannot_be_made_ahead_is_the_end_of_the_log() -> None:
     probe.fail_at = len(probe.events)
     with pytest.raises(StorageFailedError, match="make the file for entry 8 ahead"):
         log.prepare()
-    assert not log.wants_preparation
+    assert not log.needs_preparation
     with pytest.raises(StorageFailedError):
         log.append(batch(7, 7))
     log.close()

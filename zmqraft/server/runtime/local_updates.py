@@ -28,7 +28,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.server.config.settings import Settings
 
-__all__ = ["LocalUpdates", "PeersClient", "PrivateContext"]
+__all__ = ["InternalClient", "LocalUpdates", "PrivateContext"]
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +48,7 @@ class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     _instance = None
 
 
-class PeersClient(ZmqRaftClient):
+class InternalClient(ZmqRaftClient):
     """A client that its peer tells who leads and who the members are, because the peer knows that earlier."""
 
     def __init__(
@@ -80,7 +80,7 @@ class LocalUpdates:
         #: The index of the last entry that the state machine has applied. The peer's thread hears of it a little later.
         self.last_applied = last_applied
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
-        self._client: PeersClient | None = None
+        self._client: InternalClient | None = None
         self._closed = False
         self._reason: BaseException | None = None
         self._process_id = os.getpid()
@@ -174,14 +174,14 @@ class LocalUpdates:
         # have left long ago.
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
-    def connect(self) -> PeersClient:
+    def connect(self) -> InternalClient:
         """Return a new client. The simulator replaces this."""
         settings = self._settings
-        client = PeersClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
+        client = InternalClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
         client.stay_with(self._cluster_id())
         return client
 
-    def _open_client(self) -> PeersClient:
+    def _open_client(self) -> InternalClient:
         check_process(self._process_id, "peer")
         with self._lock:
             self._check_open()

@@ -361,7 +361,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         return self._started().local_updates.update(data, request_id, timeout)
 
     @property
-    def takes_proposals(self) -> bool:
+    def accepts_proposals(self) -> bool:
         """Whether `propose` reaches the leader. That is not possible if it is a peer of zmq-raft."""
         return self.leader_id is None or self.engine.accepts_local_updates
 
@@ -1027,7 +1027,7 @@ class _PeerThread:
         log, last_index = self.engine.log, self.engine.log.last_index
         self._io_threads.iteration_finished(last_index - self._turned_index)
         self._turned_index = last_index
-        if log.wants_preparation and not self._is_preparing:
+        if log.needs_preparation and not self._is_preparing:
             self._is_preparing = True
             # Errors need no handling here: the next append fails in the same way.
             self._preparing.submit(log.prepare, self._prepared, lambda error: self._prepared())

@@ -26,7 +26,7 @@ from zmqraft.errors import ClosedError, CorruptionError, OutOfOrderError, Storag
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.server.config.settings import DataSettings, Settings
-from zmqraft.server.runtime.local_updates import PeersClient
+from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries, term_on_disk
@@ -97,7 +97,7 @@ class _Repair:
         frame_size_max = max(ClientOptions.frame_size_max, settings.max_log_entry_data_size + ENTRY_HEADER_SIZE)
         remind_at = 0.0
         with (
-            PeersClient(
+            InternalClient(
                 list(self._urls.items()), secret=settings.secret, keys=settings.keys, frame_size_max=frame_size_max
             ) as client,
             ThreadPoolExecutor(1, "zmqraft-repair") as executor,
@@ -125,7 +125,7 @@ class _Repair:
         except ClosedError:
             raise ClosedError(f"peer {settings.id} was stopped before its log was repaired") from None
 
-    def _fetch_all(self, client: PeersClient) -> None:
+    def _fetch_all(self, client: InternalClient) -> None:
         try:
             while not self._try_fetch(client):
                 time.sleep(_PAUSE)
@@ -133,14 +133,14 @@ class _Repair:
             if self._writer is not None:
                 self._writer.abort()
 
-    def _try_fetch(self, client: PeersClient) -> bool:
+    def _try_fetch(self, client: InternalClient) -> bool:
         try:
             return self._fetch(client)
         except OutOfOrderError as error:
             logger.warning("%s: the leader has sent the wrong entries; trying again: %s", self._settings.id, error)
             return False
 
-    def _fetch(self, client: PeersClient) -> bool:
+    def _fetch(self, client: InternalClient) -> bool:
         """Fetch what the leader has applied. Return whether the log is repaired."""
         peer_id, damage = self._settings.id, self._damage
         # The configuration comes first, because a snapshot must not replace the log without its configuration.
@@ -166,7 +166,7 @@ class _Repair:
         logger.warning("%s: restored entries %d to %d of %s", peer_id, damage.first, damage.last, damage.path)
         return True
 
-    def _begin_snapshot(self, client: PeersClient, chunk: SnapshotChunk, answer: tuple[Any, ...]) -> SnapshotWriter:
+    def _begin_snapshot(self, client: InternalClient, chunk: SnapshotChunk, answer: tuple[Any, ...]) -> SnapshotWriter:
         """Begin to write a snapshot. ``answer`` has a configuration, its index and the commit index of the leader.
 
         Raises OutOfOrderError if the leader has a newer snapshot by now.

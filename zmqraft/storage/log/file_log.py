@@ -302,7 +302,7 @@ class FileLog(IndexedLog):
             yield
 
     @property
-    def wants_preparation(self) -> bool:
+    def needs_preparation(self) -> bool:
         return (self._wants_room or self._wants_spare) and self.failure is None
 
     @property
@@ -488,7 +488,7 @@ class FileLog(IndexedLog):
         The snapshot has replaced all their entries. Their request ids are in the snapshot, too, or they are forgotten.
         """
         last = self._snapshot.index
-        if self.lacks_requests:
+        if self.lacks_request_ids:
             last = min(last, self.prune_index)
         return [file.path for file in self._files[:-1] if file.last_index <= last]
 

@@ -332,7 +332,7 @@ class LogContract(ABC):
         log = self.open_log("preparing")
         entries = [make_entry(index) for index in range(1, 61)]
         for entry in entries:
-            if log.wants_preparation:
+            if log.needs_preparation:
                 log.prepare()
             log.append(batch_of(entry))
         check(read_all(log), entries, "the entries")
@@ -474,7 +474,7 @@ class LogContract(ABC):
         if remove is not None:
             remove()
         check_refused(ValueError, "one that is below", log.begin_compaction, late([b"state at 55"]))
-        if log.wants_preparation:
+        if log.needs_preparation:
             log.prepare()
         new = [make_entry(index, 2) for index in range(101, 131)]
         log.append(batch_of(*new))

@@ -28,7 +28,7 @@ from zmqraft.server.engine.loop import HostLoop
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.runtime.applier import APPLY_SIZE_MAX, Applier, ViewHandler, restore_state
 from zmqraft.server.runtime.compaction import Compactor
-from zmqraft.server.runtime.local_updates import LocalUpdates, PeersClient
+from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
 from zmqraft.testing.simulator.runner import SimulatedConnection
@@ -181,7 +181,7 @@ class PeerLink(Emitter):
         return self._peer.running.raft.is_admitted
 
     @property
-    def takes_proposals(self) -> bool:
+    def accepts_proposals(self) -> bool:
         return self.leader_id is None or self._peer.running.accepts_local_updates
 
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
@@ -214,10 +214,10 @@ class _LocalUpdates(LocalUpdates):
         self._peer = peer
         self._cluster = cast("SimulatedCluster", cluster)
 
-    def connect(self) -> PeersClient:
+    def connect(self) -> InternalClient:
         settings = self._peer.settings
         connection = SimulatedConnection(self._cluster, self._peer, self.known_peers(), settings.secret)
-        return cast(PeersClient, connection)
+        return cast(InternalClient, connection)
 
 
 class SimulatedPeer:
@@ -538,7 +538,7 @@ class SimulatedPeer:
             self._links = urls
 
     def tick(self, now: float) -> float:
-        if self.log.wants_preparation:
+        if self.log.needs_preparation:
             self._cluster.preparing(self)
             self.log.prepare()
         self.transfers.tick(now)

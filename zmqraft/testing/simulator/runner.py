@@ -215,7 +215,7 @@ class SimulatedConnection:
         return future
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """See `PeersClient.follow`."""
+        """See `InternalClient.follow`."""
         self._session.follow(leader_id, peers, self._process.now())
         self._step()
 
