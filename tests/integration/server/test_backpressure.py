@@ -20,7 +20,7 @@ from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import Protocols, encode_uint
-from zmqraft.server.engine.clients import backpressure as unread_replies
+from zmqraft.server.engine.clients import backpressure
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 
@@ -86,7 +86,7 @@ def test_everybody_can_ask_for_the_status(tmp_path: Path, monkeypatch: pytest.Mo
 def test_clients_that_do_not_read_are_cut_when_all_have_too_much(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unread_replies, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
+    monkeypatch.setattr(backpressure, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
     with (
         build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Talker()) as peer,
         RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as greedy,
@@ -101,7 +101,7 @@ def test_clients_that_do_not_read_are_cut_when_all_have_too_much(
 
 
 def test_subscribers_that_do_not_read_are_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unread_replies, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
+    monkeypatch.setattr(backpressure, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
     (settings,) = cluster_settings(tmp_path, 1)
     machine = BroadcastStateMachine(str(settings.broadcast.url))
     with (
@@ -147,7 +147,7 @@ def test_a_flood_of_connections_does_not_close_those_of_clients_that_read_slowly
         monkeypatch.setattr("zmqraft.server.runtime.peer.cut_stalled", lambda: closings.append(now))
         monkeypatch.setattr(peer._host.compactor, "tick", lambda now: now)
         monkeypatch.setattr(peer._host, "_io_threads", Mock(), raising=False)  # the peer has not started
-        peer.engine.unread.count(b"client", unread_replies.TOTAL_SIZE_MAX)
+        peer.engine.unread.count(b"client", backpressure.TOTAL_SIZE_MAX)
         for now in range(1000, 2000, 5):
             peer._host.tick(now / 1000)
     finally:
@@ -161,7 +161,7 @@ import threading
 
 from zmq.utils.garbage import gc
 
-from zmqraft.server.engine.clients.backpressure import prepare_tracking
+from zmqraft.server.transport.tracking import prepare_tracking
 
 sys.setswitchinterval(1e-6)
 for _ in range(50):

@@ -7,7 +7,7 @@ import pytest
 from support.virtual_cluster import SECRET, Peer, VirtualCluster
 from zmqraft.constants import READ_INDEX
 from zmqraft.protocol import ABSENT, Protocols
-from zmqraft.server.engine.clients import requests as client_requests
+from zmqraft.server.engine.clients import requests
 
 
 class Reads:
@@ -61,7 +61,7 @@ def test_concurrent_reads_share_round_trip() -> None:
 
 def test_read_quota_per_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
-    monkeypatch.setattr(client_requests, "_READS_MAX", 16)
+    monkeypatch.setattr(requests, "_READS_MAX", 16)
     reads = Reads()
     dropped = reads.leader.running.dropped
     for times in (1, 2):  # What was answered no longer counts.

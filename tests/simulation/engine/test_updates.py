@@ -10,7 +10,7 @@ from support.virtual_cluster import SECRET, Peer, VirtualCluster
 from zmqraft.constants import ABSENT, UPDATES, UPDATES_MAX
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
-from zmqraft.server.engine.clients import requests as client_requests
+from zmqraft.server.engine.clients import requests
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
 
 HOUR = 3600.0
@@ -336,7 +336,7 @@ def test_update_quota_per_client(
     cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, count_max: int, size: int
 ) -> None:
     """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
-    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1600)
+    monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 1600)
     cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = count_max, count_max // 2
     leader, data = cluster.leader(), bytes(size)
     for _ in range(2):  # What was committed no longer counts.
@@ -357,7 +357,7 @@ def test_update_quota_per_client(
 
 
 def test_size_limit_counts_only_pending_updates(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 1000)
+    monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 1000)
     for _ in range(10):
         request_ids = [cluster.update(cluster.leader().id, bytes(400)) for _ in range(2)]
         cluster.run(0.1)

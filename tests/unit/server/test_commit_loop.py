@@ -19,7 +19,7 @@ from zmqraft.constants import UPDATES
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_entry, new_request_id
 from zmqraft.protocol.packing import pack_updates
 from zmqraft.protocol.zmq_io import send_message
-from zmqraft.server.engine.clients import requests as client_requests
+from zmqraft.server.engine.clients import requests
 from zmqraft.storage.request_index import RequestIndex
 
 SECRET = b"secret"
@@ -501,7 +501,7 @@ def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
 
 def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiled intake takes only what `ClientRequests` would take as well, and with the same result."""
-    monkeypatch.setattr(client_requests, "UNCOMMITTED_SIZE_MAX", 5000)
+    monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 5000)
     random = Random(seed)
     clusters = [VirtualCluster(1, seed, max_log_entry_data_size=1000) for _ in range(2)]
     for cluster in clusters:

@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, InvalidStateError
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar, cast
@@ -49,7 +50,6 @@ from zmqraft.protocol.connections import (
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.clients.backpressure import prepare_tracking
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import BackgroundSync, Changes, Engine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
@@ -65,6 +65,7 @@ from zmqraft.server.transport.auth import Access, ZapAuthenticator, exposed_file
 from zmqraft.server.transport.binding import bind
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
+from zmqraft.server.transport.tracking import prepare_tracking, send_tracked
 from zmqraft.storage import OS_FILE_SYSTEM
 
 __all__ = ["PeerProperties", "ZmqRaft"]
@@ -857,7 +858,7 @@ class _PeerThread:
             replies.extend(self._messages)
             self._messages.clear()
         if len(replies):
-            replies.flush(self._router, self.engine.unread.send)
+            replies.flush(self._router, partial(send_tracked, self.engine.unread))
 
     def _on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         """Pass a message to the state machine, unless it asks for the status.

@@ -26,6 +26,7 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.tracking import send_tracked
 from zmqraft.storage import StatePersistence
 
 logger = logging.getLogger(__name__)
@@ -170,7 +171,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._admit_subscribers(self._socket, now)
         head = Protocols.STATE_BROADCAST.encode_request(self._peer.secret, self._term, self._last_applied)
         # Never waits: the socket drops what a slow subscriber has no room for.
-        self._unread.send(self._socket, head, entries)
+        send_tracked(self._unread, self._socket, head, entries)
         self._heartbeat_at = now + self._heartbeat_interval
 
     def _admit_subscribers(self, socket: zmq.Socket[bytes], now: float) -> None:

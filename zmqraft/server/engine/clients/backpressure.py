@@ -1,143 +1,121 @@
-"""Limits the memory that replies take until clients read them.
+"""Limits the memory used by replies that clients have not read yet.
 
-The limit of libzmq is not enough: it counts messages, whatever their size, and libzmq does not tell how many wait.
+libzmq's high-water mark is not enough: it counts messages regardless of size, and libzmq does not expose the queue
+length. This module does the accounting, and `zmqraft.server.transport.tracking` feeds it from the socket.
 """
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
-from collections.abc import Sequence
-
-import zmq
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from zmqraft.constants import MAX_LOG_ENTRY_DATA_SIZE
-from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.zmq_io import send_message
 
-#: A client with this many bytes of unread replies gets no more. No client does while all have the second limit, which
-#: is higher if entries may be larger than by default.
+if TYPE_CHECKING:
+    from zmq import MessageTracker
+
+#: Limits on unread replies in bytes, per client and in total. The total scales with the maximum entry size.
 CLIENT_SIZE_MAX = 16 * 1024 * 1024
 TOTAL_SIZE_MAX = 48 * 1024 * 1024
-#: Smaller replies do not count, because libzmq's limit on the number of messages is enough for them.
+#: Smaller replies are not counted, because the high-water mark bounds them well enough.
 _COUNTED_SIZE_MIN = 512
-#: libzmq can report when a message has left, but that costs about 30 µs. It is asked to once per this many bytes.
-_MARK_SIZE = 512 * 1024
-#: At most this many clients are remembered if little or nothing waits for them.
+#: Tracking a message costs about 30 µs, so only one is tracked per this many bytes.
+_TRACK_INTERVAL_SIZE = 512 * 1024
+#: At this many clients, those without tracked messages are evicted.
 _CLIENTS_MAX = 4096
-#: How often all clients are checked while the total is reached, in seconds.
-_SETTLE_INTERVAL = 0.01
+#: Seconds between polls of all trackers while the total limit is reached.
+_POLL_INTERVAL = 0.01
 
 
-_preparing = threading.Lock()
+@dataclass(slots=True)
+class _Backlog:
+    """The bytes queued in libzmq for one client."""
 
-
-def prepare_tracking() -> None:
-    """Let pyzmq start the thread that tells when a message has left, once per process.
-
-    Otherwise pyzmq starts it for the first large reply, when no file descriptor may be left for its sockets. If two
-    threads did that at the same time, both would use one socket, and the process could hang or crash.
-    """
-    with _preparing:
-        zmq.Frame(b"", track=True, copy=False, copy_threshold=0)
-
-
-class _Client:
-    """What libzmq holds for one client: ``size`` bytes, ``unmarked`` of them after the last message with a report."""
-
-    __slots__ = ("marks", "size", "unmarked")
-
-    def __init__(self) -> None:
-        self.marks: deque[tuple[zmq.MessageTracker, int]] = deque()
-        self.size = 0
-        self.unmarked = 0
+    size: int = 0
+    #: The part of `size` that was sent after the last tracked message.
+    untracked_size: int = 0
+    #: Each tracker, with the number of bytes that it covers.
+    trackers: deque[tuple[MessageTracker, int]] = field(default_factory=deque)
 
 
 class UnreadReplies:
-    """Counts the bytes of replies that clients have not read yet.
+    """Byte counts of the replies that clients have not read yet.
 
-    A reply counts from `count` until the host takes it (`taken`), and from `send` until it has left for the client or
-    the connection has ended.
+    A reply is counted in two stages: from `count` until the host collects it (`taken`), and from `count_sent` until
+    libzmq has transmitted it or the connection has closed.
+
+    Args:
+        entry_size_max: Maximum entry size in bytes. Several clients must be able to read such an entry concurrently.
     """
 
     def __init__(self, entry_size_max: int = MAX_LOG_ENTRY_DATA_SIZE) -> None:
-        """``entry_size_max`` is the size of the largest entry. A few clients at once must have the time to read it."""
         self._total_factor = max(1, entry_size_max // MAX_LOG_ENTRY_DATA_SIZE)
-        self._made: dict[bytes, int] = {}
-        #: The size of the replies that wait for the host, in bytes.
-        self.made_size = 0
-        self._clients: dict[bytes, _Client] = {}
+        self._pending: dict[bytes, int] = {}
+        #: Bytes of replies that the host has not collected yet.
+        self.pending_size = 0
+        self._backlogs: dict[bytes, _Backlog] = {}
         self._sent_size = 0
-        self._settled_at = 0.0
+        self._polled_at = 0.0
 
     def count(self, identity: bytes, size: int) -> None:
-        """Count a reply of ``size`` bytes that waits for the host. From any thread."""
-        self._made[identity] = self._made.get(identity, 0) + size
-        self.made_size += size
+        """Count a reply of ``size`` bytes until the host collects it. May be called from any thread."""
+        self._pending[identity] = self._pending.get(identity, 0) + size
+        self.pending_size += size
 
     def taken(self) -> None:
-        """Note that the host has taken all replies that were counted."""
-        self._made.clear()
-        self.made_size = 0
+        """Record that the host has collected all counted replies."""
+        self._pending.clear()
+        self.pending_size = 0
+
+    def count_sent(self, identity: bytes, size: int) -> bool:
+        """Count a reply that is about to be sent. If this returns True, pass its tracker to `track`."""
+        if size < _COUNTED_SIZE_MIN:
+            return False
+        backlog = self._backlogs.get(identity)
+        if backlog is None:
+            if len(self._backlogs) >= _CLIENTS_MAX:
+                self._poll_all()
+                self._backlogs = {key: each for key, each in self._backlogs.items() if each.trackers}
+            backlog = self._backlogs[identity] = _Backlog()
+        backlog.size += size
+        backlog.untracked_size += size
+        return backlog.untracked_size >= _TRACK_INTERVAL_SIZE
+
+    def track(self, identity: bytes, tracker: MessageTracker) -> None:
+        """Count a client's untracked replies until ``tracker`` is done."""
+        backlog = self._backlogs[identity]
+        backlog.trackers.append((tracker, backlog.untracked_size))
+        self._sent_size += backlog.untracked_size
+        backlog.untracked_size = 0
 
     def has_capacity(self, identity: bytes) -> bool:
-        """Return whether a client may get another reply, of any size."""
-        size = self._made.get(identity, 0)
-        client = self._clients.get(identity)
-        if client is not None:
-            self._settle(client)
-            size += client.size
+        """Return whether a client may be sent another reply, of any size."""
+        size = self._pending.get(identity, 0)
+        if (backlog := self._backlogs.get(identity)) is not None:
+            self._poll(backlog)
+            size += backlog.size
         return size < CLIENT_SIZE_MAX and not self.is_full
 
     @property
     def is_full(self) -> bool:
-        """Whether no client may get another reply, because too much waits for all of them together."""
+        """Whether the total limit is reached, which blocks replies to all clients."""
         size_max = self._total_factor * TOTAL_SIZE_MAX
-        if self.made_size + self._sent_size < size_max:
+        if self.pending_size + self._sent_size < size_max:
             return False
-        if (now := time.monotonic()) >= self._settled_at + _SETTLE_INTERVAL:
-            self._settled_at = now
-            for client in self._clients.values():
-                self._settle(client)
-        return self.made_size + self._sent_size >= size_max
+        if (now := time.monotonic()) >= self._polled_at + _POLL_INTERVAL:
+            self._polled_at = now
+            self._poll_all()
+        return self.pending_size + self._sent_size >= size_max
 
-    def _settle(self, client: _Client) -> None:
-        """Stop counting the replies that have left by now."""
-        while client.marks and client.marks[0][0].done:
-            _, size = client.marks.popleft()
-            client.size -= size
+    def _poll_all(self) -> None:
+        for backlog in self._backlogs.values():
+            self._poll(backlog)
+
+    def _poll(self, backlog: _Backlog) -> None:
+        """Stop counting the replies that libzmq has released."""
+        while backlog.trackers and backlog.trackers[0][0].done:
+            _, size = backlog.trackers.popleft()
+            backlog.size -= size
             self._sent_size -= size
-
-    def send(self, socket: zmq.Socket[bytes], frames: Sequence[bytes], entries: EntryBatch | None = None) -> None:
-        """Send a reply, with a frame for each entry after ``frames``, and count it."""
-        size = len(frames[-1]) if entries is None else entries.size
-        if size < _COUNTED_SIZE_MIN:
-            send_message(socket, frames, entries)
-            return
-        client = self._clients.get(frames[0])
-        if client is None:
-            if len(self._clients) >= _CLIENTS_MAX:
-                self._forget_clients()
-            client = self._clients[frames[0]] = _Client()
-        client.size += size
-        client.unmarked += size
-        if client.unmarked < _MARK_SIZE:
-            send_message(socket, frames, entries)
-            return
-        if entries is None:
-            last = frames[-1]
-            send_message(socket, frames[:-1], more=True)
-        else:
-            (last,) = entries.slice(entries.last_index, entries.last_index).frames()
-            send_message(socket, frames, entries.slice(entries.first_index, entries.last_index - 1), more=True)
-        marked = zmq.Frame(last, track=True, copy=False, copy_threshold=0)
-        tracker = socket.send(marked, zmq.DONTWAIT, copy=False, track=True)
-        client.marks.append((tracker, client.unmarked))
-        self._sent_size += client.unmarked
-        client.unmarked = 0
-
-    def _forget_clients(self) -> None:
-        for client in self._clients.values():
-            self._settle(client)
-        self._clients = {identity: client for identity, client in self._clients.items() if client.marks}

@@ -206,7 +206,7 @@ class EntryStreams:
             self._remove(route)
 
     def _must_wait(self, route: Route, now: float) -> bool:
-        is_long_turn = self._unread.made_size >= ITERATION_SIZE_MAX
+        is_long_turn = self._unread.pending_size >= ITERATION_SIZE_MAX
         if not is_long_turn and self._unread.has_capacity(route[0]):
             return False
         self._waiting[route] = None
