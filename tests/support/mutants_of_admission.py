@@ -5,6 +5,7 @@ from __future__ import annotations
 from support.mutant import Mutant, changed, without
 from zmqraft.core.raft import Raft
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers import admission
 from zmqraft.server.engine.peers.admission import Admission
 from zmqraft.server.engine.peers.identities import Identities
@@ -37,7 +38,7 @@ ADMISSION = (
     Mutant.of(
         "admission: the mark is not stored",
         "28",
-        changed(Engine, "_store_vote", "record != self._stored_record", "record.is_admitted"),
+        changed(LogWriter, "store_vote", "record != self._stored_record", "record.is_admitted"),
         f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
     ),
     Mutant.of(

@@ -10,7 +10,7 @@ from zmqraft.core.configuration import ConfigurationHistory
 from zmqraft.core.progress import Progress
 from zmqraft.core.raft import Raft
 from zmqraft.server.engine.clients import config_updates
-from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 _PAPER = "unit/core/test_raft_paper.py"
@@ -102,7 +102,7 @@ RAFT = (
     Mutant.of(
         "peers vote although they hear a leader",
         "43, W12",
-        changed(Raft, "_hears_leader", "if self.is_leader:", "return False\n    if self.is_leader:"),
+        changed(Raft, "_in_leader_lease", "if self.is_leader:", "return False\n    if self.is_leader:"),
         (_TRANSCRIPT, {"name": "43_partial_partition"}),
         f"{_PAPER}::test_a_peer_that_hears_a_leader_ignores_candidates",
     ),
@@ -110,8 +110,8 @@ RAFT = (
         "a removed peer can start elections",
         "35",
         both(
-            changed(Raft, "_answer_pre_vote", "return not is_behind", "return True"),
-            changed(Raft, "_hears_leader", "if self.is_leader:", "return False\n    if self.is_leader:"),
+            changed(Raft, "_step_pre_vote", "return not is_behind", "return True"),
+            changed(Raft, "_in_leader_lease", "if self.is_leader:", "return False\n    if self.is_leader:"),
         ),
         f"{_MEMBERSHIP}::test_removed_peer_does_not_disrupt_leader",
     ),
@@ -124,13 +124,13 @@ RAFT = (
     Mutant.of(
         "a candidate with an older log wins the pre-vote",
         "33, 44",
-        changed(Raft, "_answer_pre_vote", "return not is_behind", "return True"),
+        changed(Raft, "_step_pre_vote", "return not is_behind", "return True"),
         f"{_MEMBERSHIP}::TestUnknownSenders::test_elects_new_member_despite_outdated_candidate",
     ),
     Mutant.of(
         "a peer with a newer log does not stand for election itself",
         "44",
-        changed(Raft, "_answer_pre_vote", "if is_behind and is_free", "if False"),
+        changed(Raft, "_step_pre_vote", "if is_behind and is_free", "if False"),
         (_TRANSCRIPT, {"name": "44_candidate_in_the_middle_of_a_change"}),
     ),
     Mutant.of(
@@ -238,7 +238,7 @@ RAFT = (
         "W26",
         changed(
             Raft,
-            "_refuse_append",
+            "_reject_append",
             "start = self.log.first_index_of_term_at(request.prev_index)",
             "start = request.prev_index",
         ),
@@ -247,7 +247,7 @@ RAFT = (
     Mutant.of(
         "a leader keeps sending to a follower that has lost its data",
         "28",
-        changed(Raft, "_leave_alone", "progress.next = self.log.last_index + 1\n", "pass\n"),
+        changed(Raft, "_mark_data_lost", "progress.next = self.log.last_index + 1\n", "pass\n"),
         f"{_REPLICATION}::test_rolled_back_follower_gets_only_heartbeats",
     ),
     Mutant.of(
@@ -280,8 +280,8 @@ RAFT = (
         changed(
             Raft,
             "step_install_snapshot",
-            "SnapshotReply.HAVE if index <= self.commit_index else SnapshotReply.WANTED",
-            "SnapshotReply.WANTED",
+            "SnapshotReply.NOT_NEEDED if index <= self.commit_index else SnapshotReply.NEEDED",
+            "SnapshotReply.NEEDED",
         ),
         f"{_INSTALL}::test_ignores_stale_snapshot",
     ),
@@ -322,7 +322,7 @@ RAFT = (
         "31, W9",
         changed(
             Raft,
-            "wants_final_configuration",
+            "needs_final_configuration",
             "self.is_leader and",
             "self.is_leader and self.log.term_at(self.configurations.current_index) == self.current_term and",
         ),
@@ -345,7 +345,7 @@ RAFT = (
         "32",
         changed(
             Raft,
-            "wants_final_configuration",
+            "needs_final_configuration",
             "self.configurations.current_index <= self.commit_index",
             "True",
         ),
@@ -373,16 +373,14 @@ RAFT = (
         "W10",
         both(
             changed(Raft, "is_removed", "and not self.is_changing", ""),
-            changed(
-                Engine, "_make_way", "if self.last_applied < self.raft.configurations.current_index and", "if False and"
-            ),
+            changed(LeadershipTransfer, "_leave_cluster", "if self._is_removal_applied or", "if True or"),
         ),
         (_TRANSCRIPT, {"name": "w10_removed_leader_steps_down_last"}),
     ),
     Mutant.of(
         "a leader takes a new peer for a removed one with the same id",
         "36",
-        changed(Raft, "_change_followers", "del self.progress[peer_id]", "self.progress[peer_id].leaves_at = math.inf"),
+        changed(Raft, "_update_progress", "del self.progress[peer_id]", "self.progress[peer_id].leaves_at = math.inf"),
         (_TRANSCRIPT, {"name": "36_removed_wiped_added_again"}),
     ),
 )

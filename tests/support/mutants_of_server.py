@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
-
 from support.mutant import Mutant, both, changed, without
 from zmqraft.core.raft import Raft
 from zmqraft.server.engine import startup as recovery
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.fast_path import FastPath
+from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 from zmqraft.server.runtime import compaction
@@ -25,22 +25,22 @@ SERVER = (
     Mutant.of(
         "a vote is not stored",
         "1, 3, W1",
-        lambda: without(Engine, "_store_vote"),
+        lambda: without(LogWriter, "store_vote"),
         (_TRANSCRIPT, {"name": "01_vote_outlives_a_crash"}),
     ),
     Mutant.of(
         "a new term is not stored while turns are short",
         "1, 3, W1",
         both(
-            changed(Engine, "_receive", "self._steady_until = -math.inf", "pass"),
-            changed(Engine, "_after_step", "self._steady_until = -math.inf", "pass"),
+            changed(Engine, "_dispatch", "self.fast_path.suspend()", "pass"),
+            changed(Engine, "_after_step", "self.fast_path.suspend()", "pass"),
         ),
         f"{_TURNS}::test_persists_new_term_before_reply",
     ),
     Mutant.of(
         "turns are short whatever is due",
         "31",
-        lambda: without(Engine, "_next_full_iteration", math.inf),
+        changed(FastPath, "renew", "raft, clients = self._raft, self._clients", "self.until = math.inf\n    return"),
         "simulation/engine/test_membership.py::test_retried_change_is_idempotent",
     ),
     Mutant.of(
@@ -79,7 +79,7 @@ SERVER = (
         "a sync from an earlier term counts",
         "15",
         both(
-            changed(Engine, "synced", "if sync is self._sync:", "if True:"),
+            changed(LogWriter, "finish_sync", "if sync is self.running_sync:", "if True:"),
             changed(Raft, "log_synced", "elif not self.is_leader or index > self.log.last_index:", "elif False:"),
         ),
         f"{_SYNC}::test_ignores_sync_completed_after_step_down",
@@ -87,7 +87,7 @@ SERVER = (
     Mutant.of(
         "a leader with a hanging disk does not step down",
         "46",
-        changed(Engine, "_check_sync", "if now >= self._sync_late_at and self._is_overtaken:", "if False:"),
+        changed(LogWriter, "check_sync", "if now >= self.sync_deadline and self.lags_quorum:", "if False:"),
         f"{_SYNC}::test_leader_steps_down_when_sync_hangs",
     ),
     # --- updates ---
@@ -158,7 +158,7 @@ SERVER = (
     Mutant.of(
         "the secret is not checked",
         "W24",
-        changed(Engine, "_receive", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
+        changed(Engine, "_dispatch", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
         ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "leader"}),
     ),
     Mutant.of(
@@ -181,8 +181,8 @@ SERVER = (
             changed(
                 Engine,
                 "finish_iteration",
-                "self._write_unwritten()\n",
-                "self._write_unwritten()\n    self._follow_configuration(now)\n",
+                "writer.write_proposals()\n",
+                "writer.write_proposals()\n    if raft.is_admitted:\n        writer.store_configuration()\n",
             ),
             changed(
                 recovery,
@@ -209,10 +209,10 @@ SERVER = (
             changed(
                 ClientRequests,
                 "_request_read_index",
-                "raft.commit_index if raft.commits_in_term else None",
+                "raft.commit_index if raft.has_committed_in_term else None",
                 "raft.commit_index",
             ),
-            changed(ClientRequests, "serve_reads", " or not raft.commits_in_term", ""),
+            changed(ClientRequests, "serve_reads", " or not raft.has_committed_in_term", ""),
         ),
         (_TRANSCRIPT, {"name": "39_read_before_the_own_term"}),
     ),

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
-from zmqraft.server.engine.engine import BackgroundSync
+from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.testing.entries import with_single_entries
 
 _SHOWN = (
@@ -97,7 +97,7 @@ class ScriptedCluster(VirtualCluster):
                     peer._loop.deadline = max(peer._loop.deadline, self.now)
                     self.limits.background_size_min = 0 if peer.id in self.slow else math.inf
                     if self.own and peer.role == "leader":
-                        for other in peer.running._calls.peers.values():
+                        for other in peer.running._outbound.peers.values():
                             other.append_size_max = constants.PACKED_APPEND_SIZE_MAX
                     self.around_iteration(peer, lambda peer=peer: peer.guard(peer.run_iteration))  # type: ignore[misc]
 

@@ -29,7 +29,7 @@ from zmqraft.constants import (
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.protocol import ABSENT, EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
 from zmqraft.server.config.settings import DataSettings, Limits, PeerAddress, Settings
-from zmqraft.server.engine.engine import BackgroundSync
+from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.compaction import configuration_at
@@ -400,7 +400,7 @@ class VirtualCluster(ClusterBase[Peer]):
     def transfer(self, target_id: str | None, *, must: bool = False) -> None:
         """Let the leader hand over its leadership."""
         leader = self.leader()
-        leader.running.begin_transfer(target_id, self.now, "test", must=must)
+        leader.running.transfer.begin(target_id, self.now, "test", force=must)
         leader.wake()
 
     def inject(self, target: str, message_id: int, frames: list[bytes], identity: bytes = b"x>1#9") -> None:

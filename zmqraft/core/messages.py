@@ -90,8 +90,8 @@ class SnapshotReply(enum.Enum):
     """
 
     STALE = "stale"
-    HAVE = "have"
-    WANTED = "wanted"
+    NOT_NEEDED = "not needed"
+    NEEDED = "needed"
 
 
 @dataclass(frozen=True, slots=True)

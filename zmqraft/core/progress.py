@@ -80,7 +80,7 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         return moved
 
-    def maybe_tell_commit(self, commit_index: int, now: float, delay: float) -> int | None:
+    def maybe_notify_commit(self, commit_index: int, now: float, delay: float) -> int | None:
         """Return the commit index to send in a notice now, or None. The follower then counts as told.
 
         A new commit index waits for ``delay`` seconds, because a request may carry it before that. It is never above

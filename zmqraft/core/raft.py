@@ -75,8 +75,8 @@ _LEAVING_TIMEOUTS = 10
 
 #: A peer gives the others more time for this many seconds after it has noticed that they need it, and at most this many
 #: maximum election timeouts more.
-_PATIENT_S = 30.0
-_PATIENCE_TIMEOUTS = 10
+_ALLOWANCE_TTL = 30.0
+_ALLOWANCE_TIMEOUTS = 10
 
 #: Heartbeats are due at multiples of their interval divided by this number, so that one wake-up serves all peers.
 _HEARTBEAT_GRID = 8
@@ -182,29 +182,29 @@ class Raft:
         # The last index up to which the log is known to match the current leader's.
         self._verified_index = 0
         #: When this peer last heard from a leader.
-        self.leader_heard_at = -math.inf
+        self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
         # A leader has a majority at least until this time, so it need not check earlier.
         self._quorum_until = now
         #: How much longer than usual to wait for other peers, in seconds, because disks are slow.
         self.disk_allowance = 0.0
-        self._patient_until = math.inf
+        self._allowance_expires_at = math.inf
         #: Whether the last write took so long that the next one may cost a leader its followers.
         self.has_slow_disk = False
         # When `note_stall` last gave the others more time.
-        self._held_up_at = -math.inf
+        self._stalled_at = -math.inf
         #: Whether this candidate is still in the pre-vote, before it starts a new term.
         self.in_pre_vote = False
         # The current election of a candidate: the peers that vote for it, and when to ask each of the others (again).
         self._votes: set[str] = set()
         self._ask_at: dict[str, float] = {}
         # The peers that have refused to vote in the current election, and have not agreed since.
-        self._refused_by: set[str] = set()
+        self._rejected_by: set[str] = set()
         # When the current election began, or each peer was last asked in it, and how long the last vote took.
         self._asked_at: dict[str, float] = {}
         self._vote_latency = 0.0
         # The highest term in a reply to a pre-vote.
-        self._heard_term = 0
+        self._highest_term = 0
         self._draw_timeout()
         self._restart_election_timer(now)
         self._election_at += self._timing.election_start_extra
@@ -226,7 +226,7 @@ class Raft:
         return self.role is _LEADER
 
     @property
-    def commits_in_term(self) -> bool:
+    def has_committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.
 
         Only then does a leader know which entries are committed (sections 5.4.2 and 8).
@@ -256,7 +256,7 @@ class Raft:
         return self.configuration.is_joint or self.configurations.current_index > self.commit_index
 
     @property
-    def wants_final_configuration(self) -> bool:
+    def needs_final_configuration(self) -> bool:
         """Whether this leader must now propose the final configuration, because the joint one is committed.
 
         This is also true if a previous leader began the change.
@@ -277,7 +277,7 @@ class Raft:
         return f"the reason is not known to {self.id}"
 
     @property
-    def _may_stand(self) -> bool:
+    def _can_campaign(self) -> bool:
         """Whether this peer may stand for election.
 
         Members may. So may a peer whose removal may not be committed yet: it may have the only copy of that entry, and
@@ -300,7 +300,7 @@ class Raft:
     def _restart_election_timer(self, now: float) -> None:
         self._election_at = now + self._timeout + self.disk_allowance
 
-    def _hears_leader(self, now: float) -> bool:
+    def _in_leader_lease(self, now: float) -> bool:
         """Whether this peer heard a leader within the minimum election timeout (end of section 6; thesis 4.2.3).
 
         A leader counts as heard while a majority answers it.
@@ -309,7 +309,7 @@ class Raft:
             since = now - self._timing.election_min - self.disk_allowance
             answering = {peer_id for peer_id, each in self.progress.items() if each.last_contact >= since}
             return is_quorum(answering | {self.id}, self.configuration.voters)
-        return self.leader_id is not None and now - self.leader_heard_at < self._timing.election_min
+        return self.leader_id is not None and now - self.leader_contact_at < self._timing.election_min
 
     # --- roles ------------------------------------------------------------------------------------------------------
 
@@ -347,8 +347,8 @@ class Raft:
 
     def become_pre_candidate(self, now: float, reason: str) -> None:
         """Ask the other peers whether they would vote for this one, in the highest known term (thesis 9.6)."""
-        if self._heard_term > self.current_term:
-            self.become_follower(self._heard_term, now, reason)
+        if self._highest_term > self.current_term:
+            self.become_follower(self._highest_term, now, reason)
         # Requests of the previous attempt that are still unanswered count for this one. The host repeats them by
         # itself.
         is_repeated = self.role is Role.CANDIDATE and self.in_pre_vote
@@ -359,7 +359,7 @@ class Raft:
     def become_candidate(self, now: float, reason: str) -> None:
         """Start an election in the next term: vote for itself and ask the others for their votes (section 5.2)."""
         self.in_pre_vote = False
-        self.current_term = max(self.current_term, self._heard_term) + 1
+        self.current_term = max(self.current_term, self._highest_term) + 1
         self.voted_for = self.id
         self._voted_at = now
         self._verified_index = 0
@@ -371,7 +371,7 @@ class Raft:
         self.reason = reason
         self.progress = {}
         self._votes = {self.id}
-        self._refused_by = set()
+        self._rejected_by = set()
         self._ask_at = asked
         self._asked_at = dict.fromkeys(asked, now)
         self._draw_timeout()
@@ -398,7 +398,7 @@ class Raft:
         self.role = Role.LEADER
         self.leader_id = self.id
         if self._vote_latency > self._timing.election_min / 2:
-            self._give_time(2 * self._vote_latency, now)
+            self._extend_timeouts(2 * self._vote_latency, now)
         self._add_progress(now)
         index = self.log.last_index + 1
         self._effects.append(CheckpointToLog(index, self.current_term))
@@ -411,7 +411,7 @@ class Raft:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
         self._quorum_until = max(self._renew_quorum(now), now + self._timing.vote_retry)
 
-    def _change_followers(self, now: float) -> None:
+    def _update_progress(self, now: float) -> None:
         """Follow a leader's new configuration.
 
         Removed peers keep getting the log until they have the entry that removed them. Otherwise they would keep
@@ -432,44 +432,44 @@ class Raft:
 
     def tick(self, now: float) -> None:
         """Do what is due: start an election, or step down if no majority answers this leader (check quorum)."""
-        if now >= self._patient_until:
-            self.disk_allowance, self._patient_until = 0.0, math.inf
+        if now >= self._allowance_expires_at:
+            self.disk_allowance, self._allowance_expires_at = 0.0, math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._renew_quorum(now):
                 logger.warning("%s: no majority answers; stepping down in term %d", self.id, self.current_term)
-                silence_ms = (now - self._quorum_heard_at(now)) * 1000
+                silence_ms = (now - self._quorum_contact_at(now)) * 1000
                 self.step_down(now, f"no majority has answered {self.id} for {silence_ms:.0f} ms")
             for peer_id in [peer_id for peer_id, each in self.progress.items() if now >= each.leaves_at]:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self._election_at:
-            if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._refused_by:
+            if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
                 # The others may be storing their votes.
-                self._give_time(2 * self.disk_allowance or self._timing.election_max, now)
+                self._extend_timeouts(2 * self.disk_allowance or self._timing.election_max, now)
             self._draw_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
                 self.become_follower(self.current_term, now, f"{self.id} is not a member any more")
-            elif not self._may_stand:
+            elif not self._can_campaign:
                 return
             elif self._prevent_spiral_elections:
-                self.become_pre_candidate(now, self._reason_to_stand(now))
+                self.become_pre_candidate(now, self._campaign_reason(now))
             else:
-                self.become_candidate(now, self._reason_to_stand(now))
+                self.become_candidate(now, self._campaign_reason(now))
 
     @property
     def tick_at(self) -> float:
         """When `tick` is due, except to forget removed peers."""
         if self.is_leader:
             # Check a little early, when a heartbeat is due anyway. That saves a wake-up between two heartbeats.
-            return min(self._quorum_until - 2 * self._timing.heartbeat, self._patient_until)
-        return min(math.inf if self.role is Role.LEARNER else self._election_at, self._patient_until)
+            return min(self._quorum_until - 2 * self._timing.heartbeat, self._allowance_expires_at)
+        return min(math.inf if self.role is Role.LEARNER else self._election_at, self._allowance_expires_at)
 
-    def _reason_to_stand(self, now: float) -> str:
+    def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
             return self.reason  # nobody has won yet
-        if self.leader_id is None or self.leader_heard_at == -math.inf:
+        if self.leader_id is None or self.leader_contact_at == -math.inf:
             return "there was no leader"
-        return f"no heartbeat from {self.leader_id} for {(now - self.leader_heard_at) * 1000:.0f} ms"
+        return f"no heartbeat from {self.leader_id} for {(now - self.leader_contact_at) * 1000:.0f} ms"
 
     def note_stall(self, now: float) -> None:
         """Note that this peer could not act in time, perhaps because the whole machine was busy.
@@ -477,12 +477,12 @@ class Raft:
         The others may have spoken without being heard yet, or had nothing to answer. So they get another election
         timeout, but only one until this peer hears from them.
         """
-        if self.heard_at(now) > self._held_up_at:
-            self._held_up_at = now
+        if self.last_contact(now) > self._stalled_at:
+            self._stalled_at = now
             if not self.is_leader:
                 self._restart_election_timer(now)
 
-    def wrote(self, seconds: float, now: float) -> None:
+    def note_write(self, seconds: float, now: float) -> None:
         """Note that this peer has just taken ``seconds`` to write something to its disk.
 
         If that is long, the others are probably as slow, so they get that much more time. Without this, a cluster whose
@@ -490,20 +490,20 @@ class Raft:
         """
         self.has_slow_disk = seconds > self._timing.election_min / 2
         if self.has_slow_disk:
-            self._give_time(seconds, now)
+            self._extend_timeouts(seconds, now)
             if not self.is_leader:
                 self._restart_election_timer(now)
 
-    def _give_time(self, seconds: float, now: float) -> None:
+    def _extend_timeouts(self, seconds: float, now: float) -> None:
         if seconds >= self.disk_allowance / 2:
-            self._patient_until = now + _PATIENT_S
-        self.disk_allowance = min(max(seconds, self.disk_allowance), _PATIENCE_TIMEOUTS * self._timing.election_max)
+            self._allowance_expires_at = now + _ALLOWANCE_TTL
+        self.disk_allowance = min(max(seconds, self.disk_allowance), _ALLOWANCE_TIMEOUTS * self._timing.election_max)
 
-    def heard_at(self, now: float) -> float:
+    def last_contact(self, now: float) -> float:
         """Return when a leader last heard from a majority, or any other peer from a leader. -inf if it never has."""
-        return self._quorum_heard_at(now) if self.is_leader else self.leader_heard_at
+        return self._quorum_contact_at(now) if self.is_leader else self.leader_contact_at
 
-    def _quorum_heard_at(self, now: float) -> float:
+    def _quorum_contact_at(self, now: float) -> float:
         """Return the last moment at which this leader had heard from a majority."""
         contacts = {peer_id: progress.last_contact for peer_id, progress in self.progress.items()}
         contacts[self.id] = now
@@ -518,7 +518,7 @@ class Raft:
         That is the maximum election timeout after it last heard from a majority. Later replies only postpone it, so it
         is enough to compute it anew when the time has come.
         """
-        heard_at = max(self._quorum_heard_at(now), self._held_up_at)
+        heard_at = max(self._quorum_contact_at(now), self._stalled_at)
         self._quorum_until = heard_at + self._timing.election_max + self.disk_allowance
         return self._quorum_until
 
@@ -548,11 +548,11 @@ class Raft:
             return None
         is_behind = (request.last_term, request.last_index) < (self.log.last_term, self.log.last_index)
         if request.is_pre_vote:
-            return VoteReply(self.current_term, self._answer_pre_vote(request, is_behind, now))
+            return VoteReply(self.current_term, self._step_pre_vote(request, is_behind, now))
         if request.candidate_id in self.configuration:
             self._requests[request.candidate_id] = (request.term, request.reason)
         if request.term > self.current_term:
-            if self._hears_leader(now):
+            if self._in_leader_lease(now):
                 return VoteReply(self.current_term, False)
             self._follow_term(request.term, request.candidate_id, now)
         granted = request.term == self.current_term and self.voted_for in (None, request.candidate_id) and not is_behind
@@ -564,20 +564,20 @@ class Raft:
             self._restart_election_timer(now)
         return VoteReply(self.current_term, granted)
 
-    def _answer_pre_vote(self, request: RequestVote, is_behind: bool, now: float) -> bool:
+    def _step_pre_vote(self, request: RequestVote, is_behind: bool, now: float) -> bool:
         """Return whether the candidate would get this peer's vote. If this peer has the newer log, it stands itself.
 
         The candidate would not get the vote while this peer hears a leader. It would not either if this peer has just
         voted for another candidate, since that one may become the leader at any moment.
         """
         has_voted = self.voted_for not in (None, request.candidate_id)
-        if self._hears_leader(now) or (has_voted and now - self._voted_at < self._timing.election_min):
+        if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self._timing.election_min):
             return False
         # A peer that is not a member waits for its election timer. Until then it tries to read the log, in case there
         # is a leader after all.
         is_free = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
-        if is_behind and is_free and self._may_stand:
-            self.become_pre_candidate(now, request.reason or self._reason_to_stand(now))
+        if is_behind and is_free and self._can_campaign:
+            self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
         return not is_behind
 
     def step_vote_reply(self, peer_id: str, reply: VoteReply, now: float) -> None:
@@ -585,20 +585,20 @@ class Raft:
         if self.role is not Role.CANDIDATE or peer_id not in self.configuration:
             return
         if self.in_pre_vote:
-            self._heard_term = max(self._heard_term, reply.term)
+            self._highest_term = max(self._highest_term, reply.term)
         elif reply.term > self.current_term:
             self._follow_term(reply.term, peer_id, now)
             return
         if reply.granted and (self.in_pre_vote or reply.term == self.current_term):
             self._vote_latency = min(now - self._asked_at.get(peer_id, now), self._timing.election_max)
             self._votes.add(peer_id)
-            self._refused_by.discard(peer_id)
+            self._rejected_by.discard(peer_id)
             self._ask_at.pop(peer_id, None)
             self._count_votes(now)
         else:
-            self._refused_by.add(peer_id)
+            self._rejected_by.add(peer_id)
             if self.in_pre_vote or reply.term < self.current_term:
-                # The peer still hears a leader (see _hears_leader). It may soon answer differently.
+                # The peer still hears a leader (see _in_leader_lease). It may soon answer differently.
                 self._ask_at[peer_id] = now + self._timing.vote_retry
 
     # --- replication: follower --------------------------------------------------------------------------------------
@@ -609,7 +609,7 @@ class Raft:
         Returns None, for no reply, if this peer does not accept the sender as a leader. Raises InvariantError if the
         message proves that a term has two leaders or that committed entries differ. Then the host must stop.
         """
-        if not self._listens_to(request.leader_id, request.term, now):
+        if not self._accepts_leader(request.leader_id, request.term, now):
             return None
         if request.term < self.current_term:
             return AppendReply(self.current_term, False)
@@ -620,7 +620,7 @@ class Raft:
             return AppendReply(self.current_term, False, self.log.last_index + 1)
         if request.prev_index >= self.log.snapshot_index:
             if self.log.term_at(request.prev_index) != request.prev_term:
-                return self._refuse_append(request)
+                return self._reject_append(request)
         elif request.prev_index + len(request.entries) < self.log.snapshot_index:
             # All these entries are in the snapshot, so they are committed and equal.
             return AppendReply(self.current_term, True)
@@ -635,7 +635,7 @@ class Raft:
 
         It has only entries of the current term, without configurations, or none.
         """
-        self.leader_heard_at = now
+        self.leader_contact_at = now
         self._restart_election_timer(now)
         if entries is not None:
             self.log.last_index = entries.last_index
@@ -644,7 +644,7 @@ class Raft:
         if commit_index > self.commit_index:
             self._commit_to(min(commit_index, self._verified_index))
 
-    def _listens_to(self, leader_id: str, term: int, now: float) -> bool:
+    def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
         """Return whether this peer accepts messages from a leader.
 
         An unknown leader may be a member by a configuration that has not arrived here. It is accepted if this peer
@@ -654,7 +654,7 @@ class Raft:
             return leader_id != self.id
         if self.is_leader or (term == self.current_term and self.leader_id not in (None, leader_id)):
             return False
-        return leader_id == self.leader_id or not self._hears_leader(now)
+        return leader_id == self.leader_id or not self._in_leader_lease(now)
 
     def _contradicts_commit(self, request: AppendEntries) -> bool:
         """Return whether the leader's log differs from this one at a committed index."""
@@ -672,12 +672,12 @@ class Raft:
         host collects the chunks, puts the complete snapshot into place on disk, and then calls `snapshot_installed`.
         Raises InvariantError if the message proves that a term has two leaders. Then the host must stop.
         """
-        if not self._listens_to(leader_id, term, now):
+        if not self._accepts_leader(leader_id, term, now):
             return None
         if term < self.current_term:
             return SnapshotReply.STALE
         self._follow(term, leader_id, now)
-        return SnapshotReply.HAVE if index <= self.commit_index else SnapshotReply.WANTED
+        return SnapshotReply.NOT_NEEDED if index <= self.commit_index else SnapshotReply.NEEDED
 
     def snapshot_installed(self, index: int, term: int, configuration: tuple[int, ClusterConfiguration] | None) -> None:
         """Replace the log up to ``index`` with a snapshot from the leader, which the host has put into place.
@@ -749,7 +749,7 @@ class Raft:
         """
         if self.role is not Role.FOLLOWER or (leader_id, term) != (self.leader_id, self.current_term):
             return
-        self.leader_heard_at = -math.inf
+        self.leader_contact_at = -math.inf
         if target_id == self.id and self.is_configuration_known:
             self.become_candidate(now, reason)
 
@@ -759,13 +759,13 @@ class Raft:
         ``leads`` says whether the sender is a leader or a candidate. While this peer hears a leader, it ignores
         candidates, and leaders that are not members.
         """
-        counts = self._listens_to(peer_id, term, now) if leads else not self._hears_leader(now)
+        counts = self._accepts_leader(peer_id, term, now) if leads else not self._in_leader_lease(now)
         if counts and term > self.current_term:
             self._follow_term(term, peer_id, now)
 
     def step_heartbeat(self, leader_id: str, term: int, now: float) -> bool:
         """Handle a leader's message that says nothing about the log. Return whether this peer follows the sender."""
-        if term < self.current_term or not self._listens_to(leader_id, term, now):
+        if term < self.current_term or not self._accepts_leader(leader_id, term, now):
             return False
         self._follow(term, leader_id, now)
         return True
@@ -777,7 +777,7 @@ class Raft:
         the leader of the current term. Raises InvariantError if the message proves that a term has two leaders. Then
         the host must stop.
         """
-        if notice.term == self.current_term and self._listens_to(notice.leader_id, notice.term, now):
+        if notice.term == self.current_term and self._accepts_leader(notice.leader_id, notice.term, now):
             self._follow(notice.term, notice.leader_id, now)
             self._commit_to(min(notice.commit_index, self._verified_index))
 
@@ -799,10 +799,10 @@ class Raft:
             # The leader had the shortest timeout. With the longer ones, the next election would begin later than usual.
             self._draw_timeout()
         self.leader_id = leader_id
-        self.leader_heard_at = now
+        self.leader_contact_at = now
         self._restart_election_timer(now)
 
-    def _refuse_append(self, request: AppendEntries) -> AppendReply:
+    def _reject_append(self, request: AppendEntries) -> AppendReply:
         if request.prev_index <= self.commit_index:
             raise InvariantError(
                 f"leader {request.leader_id!r} has term {request.prev_term} at index {request.prev_index}, but the "
@@ -875,14 +875,14 @@ class Raft:
         self._effects.append(AppendToLog(entries))
         if self.configurations.append(configurations):
             self._note_removals(configurations)
-            self._change_followers(now)
+            self._update_progress(now)
 
-    def message_to(self, peer_id: str, now: float, *, takes_notices: bool = False) -> ToPeer | None:
+    def message_to(self, peer_id: str, now: float, *, supports_notices: bool = False) -> ToPeer | None:
         """Return what to send to a peer now, or None.
 
         The host calls this when the connection has room for another message. For peers of zmq-raft, that is when no
         request is in flight. Vote requests and notices count as sent at once. An append counts when the host calls
-        `append_sent`. ``takes_notices`` says whether the peer understands commit notices.
+        `append_sent`. ``supports_notices`` says whether the peer understands commit notices.
         """
         if self.role is Role.CANDIDATE:
             is_wanted = peer_id in self.configuration and peer_id not in self._votes
@@ -907,8 +907,8 @@ class Raft:
             return None
         has_entries = progress.next <= self.log.last_index or progress.state is ProgressState.SNAPSHOT
         if not has_entries and now < progress.heartbeat_at and not reads_wait:
-            if takes_notices:
-                commit_index = progress.maybe_tell_commit(self.commit_index, now, self._timing.commit_notice)
+            if supports_notices:
+                commit_index = progress.maybe_notify_commit(self.commit_index, now, self._timing.commit_notice)
                 if commit_index is None:
                     return None
                 return CommitNotice(self.id, self.current_term, commit_index)
@@ -926,7 +926,7 @@ class Raft:
             prev_term=prev_term,
             # When a peer of zmq-raft has lost its connection, it handles a repeated message as a new one. It stops if
             # the previous index is below its commit index. So it learns of a commit only with the next message.
-            commit_index=self.commit_index if takes_notices else min(self.commit_index, progress.next - 1),
+            commit_index=self.commit_index if supports_notices else min(self.commit_index, progress.next - 1),
             last_index=self.log.last_index,
             count_max=1 if progress.state is ProgressState.PROBE else None,
         )
@@ -985,7 +985,7 @@ class Raft:
             self.progress[peer_id].last_contact = now
 
     def step_append_reply(
-        self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1, takes_notices: bool = False
+        self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1, supports_notices: bool = False
     ) -> bool:
         """Handle the reply to an append that was sent in the current term (section 5.3).
 
@@ -1003,14 +1003,14 @@ class Raft:
             progress.lost()
             return True
         if now - progress.last_contact > self._timing.election_min:
-            silence = now - self._quorum_heard_at(now)
+            silence = now - self._quorum_contact_at(now)
             if silence > self._timing.election_min:
-                self._give_time(silence, now)
+                self._extend_timeouts(silence, now)
         progress.last_contact = now
         progress.heartbeat_at = self._next_heartbeat(now)
         if not reply.success:
             if not progress.maybe_decrease(reply.conflict_index, count):
-                self._leave_alone(peer_id, progress)
+                self._mark_data_lost(peer_id, progress)
             return True
         has_committed = progress.maybe_update(count) and progress.match > self.commit_index and self._maybe_commit()
         if progress.leaves_at < math.inf and progress.commit_told >= self.configurations.current_index:
@@ -1020,7 +1020,7 @@ class Raft:
             return True
         if progress.pending or progress.commit_told >= self.commit_index:
             return False
-        return not takes_notices or progress.plan_notice(self.commit_index, now, self._timing.commit_notice)
+        return not supports_notices or progress.plan_notice(self.commit_index, now, self._timing.commit_notice)
 
     def step_snapshot_reply(self, peer_id: str, term: int, index: int | None, now: float) -> None:
         """Handle the reply to a snapshot chunk that was sent in the current term.
@@ -1038,7 +1038,7 @@ class Raft:
         if index is not None and progress.installed(index):
             self._maybe_commit()
 
-    def _leave_alone(self, peer_id: str, progress: Progress) -> None:
+    def _mark_data_lost(self, peer_id: str, progress: Progress) -> None:
         """Send only heartbeats to a follower that has lost its data, since it would refuse every append.
 
         It no longer counts for commits, and its replies confirm no reads.

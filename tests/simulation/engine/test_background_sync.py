@@ -158,7 +158,7 @@ def test_ignores_sync_completed_in_step_down_iteration(sync_s: float) -> None:
     engine = leader.running
     cluster.update(leader.id, b"data")
     cluster.run(0.0)
-    sync = engine._sync
+    sync = engine.writer.running_sync
     assert sync is not None
     other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
     heartbeat = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, leader.term + 1, 1, 1, 0)
@@ -166,5 +166,5 @@ def test_ignores_sync_completed_in_step_down_iteration(sync_s: float) -> None:
     assert leader.role == "follower"
     before = engine.raft.synced_index
     sync.run()
-    engine.synced(sync, cluster.now)
+    engine.writer.finish_sync(sync, cluster.now)
     assert engine.raft.synced_index == before

@@ -174,7 +174,7 @@ def test_quorum_check_coincides_with_heartbeats() -> None:
         assert any(progress.heartbeat_at <= now for progress in raft.progress.values())
         raft.tick(now)
         for peer_id in raft.progress:
-            message = raft.message_to(peer_id, now, takes_notices=True)
+            message = raft.message_to(peer_id, now, supports_notices=True)
             if isinstance(message, SendAppend):
                 raft.append_sent(peer_id, message, message.prev_index)
                 raft.step_append_reply(peer_id, AppendReply(raft.current_term, True), now + 0.001)

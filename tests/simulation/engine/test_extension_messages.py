@@ -166,7 +166,7 @@ class TestPipelining:
         assert len(progress.pending) == 2
         running = cluster.peers[leader].running
         dropped = running.dropped["late reply"]
-        running._calls.peers[other].lost(cluster.now)
+        running._outbound.peers[other].lost(cluster.now)
         cluster.request(leader, b"\1", [b"^", SECRET])
         cluster.run(0.015)
         # The leader now sends one entry at a time, starting after the acknowledged ones.
@@ -247,7 +247,7 @@ def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
 
             def busy_until_known() -> bool:
                 list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
-                return all(peer.is_zmqraft for peer in leader.engine._calls.peers.values())
+                return all(peer.is_zmqraft for peer in leader.engine._outbound.peers.values())
 
             wait_for(busy_until_known, "an answer to the question for capabilities")
 
@@ -266,7 +266,7 @@ def test_exchanges_capabilities_during_catch_up() -> None:
     # After such a long silence, the leader asks only once a minute.
     cluster.run(200.0)
     cluster.start(behind)
-    cluster.run_until(lambda: leader.running._calls.is_zmqraft(behind), seconds=1.0)
+    cluster.run_until(lambda: leader.running._outbound.is_zmqraft(behind), seconds=1.0)
     assert cluster.peers[behind].log.last_index < last - 100
 
 

@@ -18,7 +18,7 @@ def stable_cluster() -> tuple[VirtualCluster, Peer, Peer]:
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.run(1.0)
     # Each peer takes a full turn about every second. Begin at a time when none is due soon.
-    cluster.run_until(lambda: all(peer.running._steady_until > cluster.now + 0.1 for peer in cluster.peers.values()))
+    cluster.run_until(lambda: all(peer.running.fast_path.until > cluster.now + 0.1 for peer in cluster.peers.values()))
     return cluster, leader, follower
 
 
@@ -44,7 +44,7 @@ def test_other_messages_force_full_iteration(frames: list[bytes]) -> None:
     for peer in (leader, follower):
         peer.deliver("", [b"somebody", new_request_id(cluster.wall)[:3], *frames])
         cluster.run(0.0)
-        assert not peer.running.on_fast_path
+        assert not peer.running.fast_path.is_active
 
 
 def test_persists_new_term_before_reply() -> None:
@@ -66,7 +66,7 @@ def test_rejected_message_can_depose_leader() -> None:
     cluster.run(0.0)
     assert leader.term == term - 1
     assert leader.persistence.current_term == leader.term
-    assert not leader.running.on_fast_path
+    assert not leader.running.fast_path.is_active
 
 
 def test_idle_leader_defers_only_heartbeat_replies() -> None:
@@ -74,11 +74,11 @@ def test_idle_leader_defers_only_heartbeat_replies() -> None:
     cluster, leader, _ = stable_cluster()
 
     def rests() -> bool:
-        return leader.running.idle_until(cluster.now) > cluster.now
+        return leader.running.fast_path.idle_until(cluster.now) > cluster.now
 
     cluster.run_until(rests)
     # It has to send the next ones in time.
-    assert leader.running.idle_until(cluster.now) < cluster.now + 0.1
+    assert leader.running.fast_path.idle_until(cluster.now) < cluster.now + 0.1
     cluster.update(leader.id, b"data")
     cluster.run(0.0)
     assert not rests()
@@ -110,7 +110,7 @@ def test_accepts_slow_update_in_time_after_idle(monkeypatch: pytest.MonkeyPatch)
     """Only a full turn says so to the client. An idle peer takes fewer of them."""
     sync_in_background(monkeypatch, 1.2 * ACCEPT_AFTER)
     cluster, leader, _ = stable_cluster()
-    cluster.run_until(lambda: leader.running._steady_until > cluster.now + 2 * ACCEPT_AFTER)
+    cluster.run_until(lambda: leader.running.fast_path.until > cluster.now + 2 * ACCEPT_AFTER)
     request_id = cluster.update(leader.id, b"data")
     cluster.run(1.1 * ACCEPT_AFTER)
     assert cluster.client_replies[request_id] == [Protocols.REQUEST_UPDATE.encode_response(True)]

@@ -103,7 +103,7 @@ def test_peer_added_again_before_transfer_starts() -> None:
     cluster.foreign = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
     cluster.start(behind.id)
-    cluster.run_until(lambda: leader.running._calls.peers[behind.id].snapshot_at < math.inf)
+    cluster.run_until(lambda: leader.running._outbound.peers[behind.id].snapshot_at < math.inf)
     cluster.cut = {(leader.id, behind.id), (behind.id, leader.id)}
     cluster.change([leader.id, other.id])
     assert behind.id in leader.running.raft.leaving
@@ -121,7 +121,7 @@ def test_transfer_completes_after_lost_replies(seconds: float) -> None:
     cluster = with_small_chunks(**timeouts)
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)
-    calls = leader.running._calls
+    calls = leader.running._outbound
 
     def has_come_in_part() -> bool:
         receiver = calls.peers[behind.id]

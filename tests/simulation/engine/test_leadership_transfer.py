@@ -13,7 +13,7 @@ def known(cluster: VirtualCluster) -> Peer:
     """Wait until the leader knows which peers run zmqraft, and return it."""
     leader = cluster.leader()
     rest = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
-    cluster.run_until(lambda: all(leader.running._calls.is_zmqraft(peer_id) for peer_id in rest))
+    cluster.run_until(lambda: all(leader.running._outbound.is_zmqraft(peer_id) for peer_id in rest))
     return leader
 
 
@@ -35,7 +35,7 @@ def test_target_wins_immediately(size: int, seed: int) -> None:
     cluster.run_until(lambda: target.role == "leader")
     assert cluster.now - before < 0.05
     assert target.term == term + 1
-    cluster.run_until(lambda: leader.running.raft.leader_id == target.id and not leader.running.is_transferring)
+    cluster.run_until(lambda: leader.running.raft.leader_id == target.id and not leader.running.transfer.in_progress)
     assert leader.role == "follower"
     cluster.commit(b"after")
 
@@ -56,7 +56,7 @@ def test_target_catches_up_first() -> None:
     for number in range(20):
         cluster.commit(b"%d" % number)
     cluster.heal()
-    cluster.run_until(lambda: leader.running._calls.is_zmqraft(target.id), 10.0)
+    cluster.run_until(lambda: leader.running._outbound.is_zmqraft(target.id), 10.0)
     for number in range(20):
         cluster.update(leader.id, b"more %d" % number)
     cluster.transfer(target.id)
@@ -74,7 +74,7 @@ def test_pending_updates_commit_or_redirect() -> None:
     for number in range(10):
         cluster.run(0.001)
         during.append(cluster.update(leader.id, b"during %d" % number))
-    cluster.run_until(lambda: not leader.running.is_transferring)
+    cluster.run_until(lambda: not leader.running.transfer.in_progress)
     cluster.run(0.1)
     for request_id in [*before, *during]:
         result = cluster.result(request_id)
@@ -96,13 +96,13 @@ def test_rejects_overwritten_update() -> None:
     cluster.cut = {(a.id, b.id) for a in (leader, one, other) for b in (leader, one, other) if leader in (a, b)}
     request_id = cluster.update(leader.id, b"nobody has it")
     cluster.run(0.01)
-    leader.running.begin_transfer(None, cluster.now, "test", must=True)
+    leader.running.transfer.begin(None, cluster.now, "test", force=True)
     cluster.run(0.02)
     cluster.run_until(lambda: one.role == "leader" or other.role == "leader")
     cluster.heal()
     for number in range(5):
         cluster.update(cluster.leader().id, b"%d" % number)
-    cluster.run_until(lambda: not leader.running.is_transferring)
+    cluster.run_until(lambda: not leader.running.transfer.in_progress)
     cluster.run(0.5)
     assert cluster.result(request_id) is not None
     assert cluster.committed(request_id) is None
@@ -117,7 +117,7 @@ def test_unreachable_target_aborts_transfer() -> None:
     cluster.transfer(target.id)
     cluster.run(0.1)
     request_id = cluster.update(leader.id, b"waits")
-    cluster.run_until(lambda: not leader.running.is_transferring)
+    cluster.run_until(lambda: not leader.running.transfer.in_progress)
     cluster.run_until(lambda: cluster.committed(request_id))
     assert (leader.role, leader.term) == ("leader", term)
 
@@ -136,15 +136,15 @@ def test_target_must_be_other_member() -> None:
     cluster, leader = started()
     for target_id in (leader.id, "4"):
         with pytest.raises(ValueError, match="leadership can be transferred to one of"):
-            leader.running.begin_transfer(target_id, cluster.now, "test", must=False)
-    assert not leader.running.is_transferring
+            leader.running.transfer.begin(target_id, cluster.now, "test", force=False)
+    assert not leader.running.transfer.in_progress
 
 
 def test_follower_ignores_transfer_request() -> None:
     cluster, leader = started()
     follower = next(peer for peer in cluster.peers.values() if peer is not leader)
-    follower.running.begin_transfer(None, cluster.now, "test", must=True)
-    assert not follower.running.is_transferring
+    follower.running.transfer.begin(None, cluster.now, "test", force=True)
+    assert not follower.running.transfer.in_progress
 
 
 @pytest.mark.parametrize("what", ["leader", "term", "target"])
@@ -166,7 +166,7 @@ def test_ignores_invalid_transfer_notice(what: str) -> None:
 def test_lost_notice_falls_back_to_election() -> None:
     cluster, leader = started()
     cluster.cut = {(leader.id, peer_id) for peer_id in cluster.ids}
-    leader.running.begin_transfer(None, cluster.now, "test", must=True)
+    leader.running.transfer.begin(None, cluster.now, "test", force=True)
     leader.wake()
     cluster.run(0.01)
     cluster.heal()

@@ -94,7 +94,7 @@ def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> N
 
     def update() -> bool:
         updates.append(cluster.update(leader.id, b"%d" % len(updates)))
-        return leader.role == "client" and not leader.running.is_transferring
+        return leader.role == "client" and not leader.running.transfer.in_progress
 
     while not update():
         cluster.run(0.002)
@@ -153,7 +153,7 @@ def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatc
     gone, rest = others(cluster, leader)
     cluster.crash(gone.id)
     cluster.change([leader.id, rest.id])
-    cluster.run_until(lambda: leader.running._calls.peers[gone.id].outstanding)
+    cluster.run_until(lambda: leader.running._outbound.peers[gone.id].outstanding)
     leader.running.raft._leaving_until = cluster.now
     monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
     cluster.request_change(leader.id, "123", new_request_id(cluster.wall))

@@ -175,7 +175,7 @@ def test_capabilities_backoff_resets_for_added_member() -> None:
     cluster.change(cluster.ids)
     cluster.run(0.5)
     assert cluster.leader() is leader
-    assert leader.running._calls.is_zmqraft(replaced)
+    assert leader.running._outbound.is_zmqraft(replaced)
 
 
 def test_silence_resets_capabilities() -> None:
@@ -185,16 +185,16 @@ def test_silence_resets_capabilities() -> None:
     leader = cluster.leader()
     other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
     cluster.run(1.0)
-    assert leader.running._calls.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running._outbound.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
     cluster.partition()
     cluster.run(2.0)
-    assert leader.running._calls.is_zmqraft(other)
+    assert leader.running._outbound.is_zmqraft(other)
     cluster.run(1.0)
     assert leader.role == "leader"
-    assert not leader.running._calls.is_zmqraft(other)
+    assert not leader.running._outbound.is_zmqraft(other)
     cluster.heal()
     cluster.run(1.0)
-    assert leader.running._calls.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running._outbound.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
 
 
 def test_probes_with_single_entries() -> None:

@@ -175,7 +175,7 @@ def test_lasting_clock_jump_transfers_leadership(cluster: VirtualCluster, caplog
     assert leader.role == "leader"
     cluster.run(2.0)
     assert cluster.leader() is not leader
-    assert f"{leader.id}: the clock of this machine has jumped by +32400 s" in caplog.text
+    assert f"{leader.id}: the system clock has jumped by +32400 s" in caplog.text
     assert f"{leader.id}: transferring leadership, because the clock of this peer may be wrong" in caplog.text
     # It can lead with its wrong clock, since it takes the time from the log.
     cluster.transfer(leader.id)

@@ -606,13 +606,13 @@ def test_a_joint_configuration_needs_both_majorities(others: str, enough: bool) 
 def test_the_final_configuration_follows_when_the_joint_one_is_committed() -> None:
     leader = make_leader()
     propose(leader, JOINT)
-    assert (leader.is_changing, leader.wants_final_configuration) == (True, False)
+    assert (leader.is_changing, leader.needs_final_configuration) == (True, False)
     replicate(leader, make_raft(own_id="2"), make_raft(own_id="4"))
-    assert (leader.is_changing, leader.wants_final_configuration) == (True, True)
+    assert (leader.is_changing, leader.needs_final_configuration) == (True, True)
     propose(leader, JOINT.final)
-    assert (leader.is_changing, leader.wants_final_configuration) == (True, False)
+    assert (leader.is_changing, leader.needs_final_configuration) == (True, False)
     replicate(leader, make_raft(own_id="5"))
-    assert (leader.is_changing, leader.wants_final_configuration) == (False, False)
+    assert (leader.is_changing, leader.needs_final_configuration) == (False, False)
 
 
 def test_a_removed_leader_leads_until_the_final_configuration_is_committed_without_it() -> None:
@@ -631,7 +631,7 @@ def test_a_new_leader_completes_the_change_that_it_finds_in_its_log() -> None:
     raft.step_append_entries(AppendEntries("2", 1, 0, 0, 0, Terms(1, (1,)), [(1, JOINT)]), 0.0)
     elect(raft, *peers, now=1.0)
     replicate(raft, *peers, now=1.0)
-    assert raft.wants_final_configuration
+    assert raft.needs_final_configuration
 
 
 @pytest.mark.parametrize("own_id", ["1", "6"], ids=["member", "not a member"])
@@ -669,7 +669,7 @@ def test_a_leader_sends_a_snapshot_in_place_of_entries_that_it_no_longer_has() -
 @pytest.mark.parametrize(("snapshot_term", "last_index"), [(1, 3), (2, 2)])
 def test_entries_after_a_snapshot_stay_only_if_the_log_has_its_last_entry(snapshot_term: int, last_index: int) -> None:
     raft = make_raft(1, 1, 1)
-    assert raft.step_install_snapshot("2", 2, 2, 0.0) is SnapshotReply.WANTED
+    assert raft.step_install_snapshot("2", 2, 2, 0.0) is SnapshotReply.NEEDED
     raft.snapshot_installed(2, snapshot_term, (0, members("123")))
     assert (raft.log.snapshot_index, raft.log.last_index, raft.commit_index) == (2, last_index, 2)
 
@@ -677,7 +677,7 @@ def test_entries_after_a_snapshot_stay_only_if_the_log_has_its_last_entry(snapsh
 def test_a_snapshot_of_committed_entries_is_not_needed() -> None:
     raft = make_raft(1, 1, 1)
     raft.step_append_entries(append(1, 3, 1, commit=2), 0.0)
-    assert raft.step_install_snapshot("2", 1, 2, 0.0) is SnapshotReply.HAVE
+    assert raft.step_install_snapshot("2", 1, 2, 0.0) is SnapshotReply.NOT_NEEDED
 
 
 def test_a_snapshot_brings_its_configuration() -> None:
@@ -706,9 +706,9 @@ def test_an_append_may_begin_below_the_snapshot() -> None:
 
 def test_a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own_term() -> None:
     leader = make_leader(1, 1)
-    assert not leader.commits_in_term
+    assert not leader.has_committed_in_term
     replicate(leader, make_raft(own_id="2"))
-    assert leader.commits_in_term
+    assert leader.has_committed_in_term
 
 
 def test_a_read_waits_until_a_majority_has_answered_the_leader() -> None:

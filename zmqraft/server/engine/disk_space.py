@@ -39,7 +39,7 @@ class DiskMonitor:
         #: Why this peer itself should take no updates.
         self.shortage: str | None = None
         #: When `tick` looks at the disk again.
-        self.look_at = -math.inf
+        self.check_at = -math.inf
         # The other peers that are short of room, and until when that counts.
         self._short_until: dict[str, float] = {}
         self._leader: tuple[str | None, int] = (None, 0)
@@ -54,8 +54,8 @@ class DiskMonitor:
             self._leader = leader
             self._notice_at = now
             self._decide_at = now + self._patience
-        if now >= self.look_at:
-            self.look_at = now + _LOOK_INTERVAL
+        if now >= self.check_at:
+            self.check_at = now + _LOOK_INTERVAL
             self._note_shortage(self._log.shortage())
 
     def _note_shortage(self, shortage: str | None) -> None:

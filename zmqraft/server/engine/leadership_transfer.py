@@ -1,163 +1,241 @@
-"""Hands leadership over to another peer, which starts an election at once instead of after an election timeout.
+"""Leadership transfer (thesis §3.10): the target starts an election immediately instead of waiting for a timeout.
 
-See section 3.10 of Ongaro's thesis. A transfer has these steps, each in a turn of the engine:
+A transfer spans several loop iterations:
 
-1. The leader takes no more updates. Clients that send one have to wait.
-2. When the target has every entry and owes no reply, all our own peers are told. From now on, the leader sends nothing.
-3. A moment later, the leader steps down. The others no longer refuse to vote because they hear a leader, so they and
-   the old leader can vote for the target.
+1. The leader stops accepting updates, and holds new client requests.
+2. Once the target has every entry and no request to it is in flight, the leader sends a transfer notice to all zmqraft
+   peers. From then on it sends nothing.
+3. Shortly afterwards, the leader steps down. The notice has ended the leader lease of the followers, so they and the
+   old leader can vote for the target.
+4. The held requests are redirected as soon as the new leader is known.
 
-If none of our own peers can take over, a leader that must go just steps down, and the others start an election after
-their timeouts. A transfer does not weaken elections: the target needs votes like any other candidate.
+If no zmqraft peer can take over, a forced transfer just steps down, and the followers campaign after their election
+timeouts. Safety is unaffected: the target needs a quorum of votes like any other candidate.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
+from collections.abc import Collection, Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
+from zmqraft import constants
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
-from zmqraft.server.engine.peers.outbound import OutboundRpcs
+from zmqraft.protocol import Protocols
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.clients.requests import ClientRequests
+from zmqraft.server.engine.fast_path import FastPath
+from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 
-if TYPE_CHECKING:
-    from zmqraft.server.engine.engine import Engine
+__all__ = ["LeadershipTransfer", "TransferRequests"]
 
-#: How long the leader is silent before it steps down, in seconds. The notice takes about as long to reach the others.
-_SILENCE = 0.002
+logger = logging.getLogger(__name__)
+
+#: Delay between sending the notice and stepping down, in seconds: about the time that the notice needs to arrive.
+_STEP_DOWN_DELAY = 0.002
+#: Delay of an iteration that is due immediately, in seconds.
+_SOON = 0.0005
+#: Interval between transfer attempts of a leader whose disk is nearly full, in seconds.
+_DISK_RETRY_INTERVAL = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    term: int
+    targets: list[str]
+    reason: str
+    force: bool
 
 
 class LeadershipTransfer:
-    """One transfer, from the request until the leader steps down."""
+    """The leader's side of leadership transfers, one at a time. Times are in seconds."""
 
     def __init__(
-        self,
-        raft: Raft,
-        calls: OutboundRpcs,
-        target_id: str | None,
-        reason: str,
-        *,
-        must: bool,
-        patience: float,
-        now: float,
+        self, raft: Raft, settings: Settings, clients: ClientRequests, outbound: OutboundRpcs, fast_path: FastPath
     ) -> None:
-        """If ``target_id`` is None, leadership goes to the one of our own peers that has the most entries.
+        self._raft = raft
+        self._secret = settings.secret
+        self._timeout = settings.election_timeout_max / 1000
+        self._clients = clients
+        self._outbound = outbound
+        self._fast_path = fast_path
+        #: The transfer in steps 1 to 3, if any.
+        self.attempt: _Attempt | None = None
+        #: Whether the notice has been sent, so that the leader must send nothing more.
+        self.is_silent = False
+        # When the attempt ends, or after that, when the held requests are released at the latest.
+        self._deadline = -math.inf
+        # When a removed leader begins its transfer, even if the state machine has not applied the removal.
+        self._leave_at = math.inf
+        self._disk_retry_at = -math.inf
 
-        If nobody can take over within ``patience`` seconds, a leader that ``must`` go steps down anyway. Raises
-        ValueError if the target is not another member.
+    @property
+    def in_progress(self) -> bool:
+        """Whether a transfer is in progress, including the wait for the new leader."""
+        return self.attempt is not None or self._clients.is_holding
+
+    def begin(self, target_id: str | None, now: float, reason: str, *, force: bool) -> None:
+        """Begin a transfer. Do nothing if this peer is not the leader, or is already transferring.
+
+        Args:
+            target_id: The new leader, or None for any zmqraft peer that has the whole log.
+            now: The monotonic time.
+            reason: The explanation shown to operators.
+            force: Whether to step down even if no peer can take over within the election timeout.
+
+        Raises:
+            ValueError: The target is not another member.
         """
+        raft = self._raft
+        if not raft.is_leader or self.attempt is not None:
+            return
         others = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
         if target_id is not None and target_id not in others:
             raise ValueError(f"leadership can be transferred to one of {others}, not to {target_id!r}")
-        self._raft = raft
-        self._calls = calls
-        self.reason = reason
-        self._term = raft.current_term
-        self._wanted = others if target_id is None else [target_id]
-        self._must = must
-        self._until = now + patience
-        #: The chosen peer; None until `choose_target` has found one.
-        self.target_id: str | None = None
-        self._down_at = math.inf
+        self._fast_path.suspend()
+        self.attempt = _Attempt(raft.current_term, others if target_id is None else [target_id], reason, force)
+        self._deadline = now + self._timeout
 
-    @property
-    def deadline(self) -> float:
-        """When the next step is due if nothing else happens."""
-        return min(self._until, self._down_at)
-
-    @property
-    def is_silent(self) -> bool:
-        """Whether the other peers were told, so that the leader must not send anything more."""
-        return self.target_id is not None
-
-    @property
-    def must_step_down(self) -> bool:
-        """Whether the leader has to step down when the transfer is over."""
-        return self._raft.current_term == self._term and (self._must or self.is_silent)
-
-    def is_over(self, now: float) -> bool:
-        """Return whether the time is up, or this peer has already stopped leading the term of the transfer."""
-        return now >= self.deadline or not self._raft.is_leader or self._raft.current_term != self._term
-
-    def choose_target(self, now: float) -> bool:
-        """Return whether a peer can take over now. The engine then tells all our own peers about `target_id`."""
-        # The match index alone is not enough: it stays the same when a follower loses its disk.
-        candidates = [
-            peer_id
-            for peer_id, progress in self._raft.progress.items()
-            if peer_id in self._wanted
-            and self._calls.is_zmqraft(peer_id)
-            and (progress.state, progress.match) == (ProgressState.REPLICATE, self._raft.log.last_index)
-            and not self._calls.peers[peer_id].outstanding
+    def leave_full_disk(self, peer_ids: Iterable[str], now: float) -> bool:
+        """Transfer to the most up-to-date of the given peers with free space. Return whether any is eligible."""
+        raft, members = self._raft, dict(self._raft.configuration.peers)
+        eligible = [
+            (raft.progress[peer_id].match, peer_id)
+            for peer_id in peer_ids
+            if peer_id in members and self._outbound.is_zmqraft(peer_id)
         ]
-        if self.is_silent or not candidates:
-            return False
-        self.target_id = max(candidates)
-        self._down_at = now + _SILENCE
-        return True
+        if eligible and now >= self._disk_retry_at:
+            self._disk_retry_at = now + _DISK_RETRY_INTERVAL
+            self.begin(max(eligible)[1], now, f"the disk of {raft.id} is nearly full", force=False)
+        return bool(eligible)
+
+    def advance(self, actions: list[LinkAction], peer_ids: Collection[str], now: float) -> None:
+        """Take the next step of the attempt, or begin one on a removed leader. Notices go to ``peer_ids``."""
+        raft, attempt = self._raft, self.attempt
+        if attempt is None:
+            self._leave_cluster(now)
+        elif now >= self._deadline or not raft.is_leader or raft.current_term != attempt.term:
+            if raft.current_term == attempt.term and (attempt.force or self.is_silent):
+                raft.step_down(now, attempt.reason)
+            self.attempt, self.is_silent = None, False
+            self._deadline = now + self._timeout
+        elif not self.is_silent and (ready := [*filter(self._is_ready, attempt.targets)]):
+            self._announce(actions, peer_ids, max(ready), attempt.reason)
+            self.is_silent = True
+            self._deadline = min(self._deadline, now + _STEP_DOWN_DELAY)
+
+    def _leave_cluster(self, now: float) -> None:
+        """Begin the transfer of a removed leader, once the removal has been acknowledged to its client."""
+        if self._leave_at == math.inf:
+            self._leave_at = now + self._timeout
+        if self._is_removal_applied or now >= self._leave_at:
+            logger.info("%s: this peer was removed from the cluster; transferring leadership", self._raft.id)
+            self.begin(None, now, f"{self._raft.id} was removed from the cluster", force=True)
+
+    @property
+    def _is_removal_applied(self) -> bool:
+        return self._clients.last_applied >= self._raft.configurations.current_index
+
+    def _is_ready(self, peer_id: str) -> bool:
+        # The match index alone is not enough: it does not change when a follower loses its disk.
+        progress = self._raft.progress.get(peer_id)
+        return (
+            progress is not None
+            and self._outbound.is_zmqraft(peer_id)
+            and (progress.state, progress.match) == (ProgressState.REPLICATE, self._raft.log.last_index)
+            and not self._outbound.peers[peer_id].outstanding
+        )
+
+    def _announce(self, actions: list[LinkAction], peer_ids: Collection[str], target_id: str, reason: str) -> None:
+        own_id, term = self._raft.id, self._raft.current_term
+        logger.info("%s: transferring leadership to %s in term %d: %s", own_id, target_id, term, reason)
+        frames = Protocols.TRANSFER_NOTICE.encode_request(
+            constants.TRANSFER_NOTICE, self._secret, own_id, term, target_id, reason
+        )
+        for peer_id in filter(self._outbound.is_zmqraft, peer_ids):
+            self._outbound.notify(actions, peer_id, frames)
+
+    def release_clients(self, now: float) -> None:
+        """After an attempt, handle the held requests once a leader is known or the wait times out."""
+        is_waiting = self._clients.is_holding and self.attempt is None
+        if is_waiting and (self._raft.known_leader_id is not None or now >= self._deadline):
+            self._clients.release(now)
+
+    def leadership_lost(self) -> None:
+        """Cancel the pending transfer of a removed leader."""
+        self._leave_at = math.inf
+
+    def next_deadline(self, now: float) -> float:
+        """Return when the next step is due if no message arrives first."""
+        if self.is_silent or self._clients.is_holding:
+            return self._deadline
+        if self.attempt is not None:
+            # A new attempt has sent nothing yet, so no response would trigger the next iteration.
+            return now + _SOON
+        if self._raft.is_removed:
+            return now + _SOON if self._is_removal_applied else self._leave_at
+        return math.inf
 
 
 class TransferRequests:
-    """The calls of `ZmqRaft.transfer_leadership`. Every future gets a result, at the latest when the peer stops.
+    """Pending calls of `ZmqRaft.transfer_leadership`. Every future completes, at the latest when the peer stops.
 
-    Use this in the peer's thread, except `request` and `close`.
+    Only `request` and `close` are thread-safe.
     """
 
-    def __init__(self, peer_id: str, engine: Engine) -> None:
-        self._id = peer_id
-        self._engine = engine
+    def __init__(self, raft: Raft, transfer: LeadershipTransfer) -> None:
+        self._raft = raft
+        self._transfer = transfer
         self._lock = threading.Lock()
         self._is_closed = False
-        self._new: list[tuple[str | None, Future[None]]] = []
-        self._under_way: list[Future[None]] = []
+        self._queued: list[tuple[str | None, Future[None]]] = []
+        self._in_flight: list[Future[None]] = []
 
     def request(self, target_id: str | None) -> Future[None]:
-        """See `ZmqRaft.transfer_leadership`. From any thread. The caller has to wake the peer."""
+        """Queue a transfer. The caller must wake the loop."""
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
         with self._lock:
             if self._is_closed:
-                future.set_exception(ClosedError(f"peer {self._id} is closed"))
+                future.set_exception(ClosedError(f"peer {self._raft.id} is closed"))
             else:
-                self._new.append((target_id, future))
+                self._queued.append((target_id, future))
         return future
 
     def tick(self, now: float) -> None:
-        """Begin the requested transfers, and set the results of those that have ended."""
-        if not self._new and not self._under_way:
+        """Complete the futures of a finished transfer, and begin the queued transfers."""
+        if not self._queued and not self._in_flight:
             return
-        engine = self._engine
-        if self._under_way and not engine.is_transferring:
-            for future in self._under_way:
-                if engine.raft.is_leader:
+        raft = self._raft
+        if not self._transfer.in_progress:
+            for future in self._in_flight:
+                if raft.is_leader:
                     future.set_exception(RequestTimeoutError("no other peer took over within the election timeout"))
                 else:
                     future.set_result(None)
-            self._under_way = []
+            self._in_flight = []
         with self._lock:
-            new, self._new = self._new, []
-        for target_id, future in new:
-            self._begin(target_id, future, now)
-
-    def _begin(self, target_id: str | None, future: Future[None], now: float) -> None:
-        engine = self._engine
-        try:
-            if not engine.raft.is_leader:
-                raise NotLeaderError(engine.raft.leader_id)
-            engine.begin_transfer(target_id, now, f"{self._id} was asked to hand over", must=False)
-        except (NotLeaderError, ValueError) as error:
-            future.set_exception(error)
-        else:
-            self._under_way.append(future)
+            queued, self._queued = self._queued, []
+        for target_id, future in queued:
+            try:
+                if not raft.is_leader:
+                    raise NotLeaderError(raft.leader_id)
+                self._transfer.begin(target_id, now, f"{raft.id} was asked to hand over", force=False)
+            except (NotLeaderError, ValueError) as error:
+                future.set_exception(error)
+            else:
+                self._in_flight.append(future)
 
     def close(self) -> None:
-        """End all futures with ClosedError. May be called twice."""
+        """Fail all pending futures with `ClosedError`. Idempotent."""
         with self._lock:
             self._is_closed = True
-            futures = [future for _, future in self._new] + self._under_way
-            self._new, self._under_way = [], []
+            futures = [future for _, future in self._queued] + self._in_flight
+            self._queued, self._in_flight = [], []
         for future in futures:
-            future.set_exception(ClosedError(f"peer {self._id} is closed"))
+            future.set_exception(ClosedError(f"peer {self._raft.id} is closed"))

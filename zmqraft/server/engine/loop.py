@@ -1,43 +1,48 @@
-"""The host loop: what a peer does in each turn, and in which order.
+"""The host loop: the steps of each iteration, in order.
 
-A real peer and the simulator run the same loop. They differ in their `Host`: its sockets, clocks and threads.
+A real peer and the simulator run the same loop. They differ only in their `Host`: sockets, clocks and threads.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from typing import Protocol
 
 from zmqraft.api import SnapshotBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
-from zmqraft.server.engine.engine import BackgroundSync, Changes, Engine
+from zmqraft.server.engine.engine import Changes, Engine
+from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.runtime.applier import APPLY_SIZE_MAX
 
-__all__ = ["Host", "HostLoop"]
+__all__ = ["APPLY_SIZE_MAX", "Host", "HostLoop"]
 
-#: A turn that begins this many seconds after it was due was held up, by the program, the disk or the whole machine.
-_LATE = 0.05
+logger = logging.getLogger(__name__)
+
+#: Approximate maximum size of a batch passed to the state machine, in bytes.
+APPLY_SIZE_MAX = 1024 * 1024
+#: An iteration that begins this many seconds late indicates a stall of the application, the disk or the machine.
+_STALL_THRESHOLD = 0.05
 
 
 class Host(Protocol):
-    """What surrounds the engine of a peer. Times are in seconds."""
+    """The environment of an engine: I/O, clocks and the state machine. Times are in seconds."""
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the state machine takes more entries now."""
+        """Whether the state machine can accept more entries."""
 
     def now(self) -> float:
         """Return the monotonic time."""
 
     def wall_seconds(self) -> float:
-        """Return the time since the epoch."""
+        """Return the Unix time."""
 
     def receive(self, deadline: float) -> bool:
         """Wait for messages until ``deadline``, and pass them to the engine.
 
-        Return whether a turn has something to do; see `Engine.receive_reply` and `Engine.receive_other`.
+        Returns whether an iteration is needed; see `Engine.receive_reply` and `Engine.receive_other`.
         """
 
     def send(self, actions: list[LinkAction]) -> None:
@@ -47,44 +52,44 @@ class Host(Protocol):
         """Send replies to clients and other peers."""
 
     def sync(self, sync: BackgroundSync) -> None:
-        """Run a sync in the background, and then call `Engine.synced` in the thread of the loop."""
+        """Run a sync in the background, then call `LogWriter.finish_sync` in the loop's thread."""
 
     def apply(self, batch: EntryBatch, term: int) -> None:
-        """Let the state machine apply entries, now or later, and then call `Engine.applied`."""
+        """Apply entries to the state machine, possibly asynchronously, then call `Engine.applied`."""
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Let the state machine restore a leader's snapshot, after the entries of earlier `apply` calls."""
+        """Restore the state machine from a leader's snapshot, after the entries of earlier `apply` calls."""
 
     def changed(self, changes: Changes) -> None:
-        """Follow what has changed. This is called before messages to new peers are sent."""
+        """React to changes. Called before any message is sent to a new peer."""
 
     def tick(self, now: float) -> float:
-        """Do everything else that is due, and return when to call this again at the latest."""
+        """Run the host's own due work, and return the deadline for the next call."""
 
 
 class HostLoop:
-    """Runs the engine of one peer, turn by turn.
+    """Driver of one peer's engine.
 
-    `begin` may find that there is nothing to do. Otherwise, call `finish` next. The simulator lets time pass in between
-    if the disk is slow.
+    An iteration is a call of `begin` and, if that returns True, of `finish`. It is split so that the simulator can
+    advance time in between, to model a slow disk.
     """
 
     def __init__(self, engine: Engine, host: Host, *, apply_size_max: int = APPLY_SIZE_MAX) -> None:
         self._engine = engine
         self._host = host
         self._apply_size_max = apply_size_max
-        #: When the next turn is due if no message arrives before.
+        #: When the next iteration is due if no message arrives first.
         self.deadline = -math.inf
         self._host_deadline = -math.inf
         self._began = -math.inf
 
     def begin(self) -> bool:
-        """Receive messages and begin a turn, unless it would have nothing to do. Return whether it has begun."""
+        """Receive messages, and begin an iteration if one is needed. Return whether it was."""
         engine, host = self._engine, self._host
         has_work = host.receive(self.deadline)
         self._began = now = host.now()
         is_due = now >= self.deadline
-        if is_due and not has_work and now < min(self._host_deadline, self.deadline + _LATE):
+        if is_due and not has_work and now < min(self._host_deadline, self.deadline + _STALL_THRESHOLD):
             heartbeats = engine.take_heartbeats(now)
             if heartbeats is not None:
                 host.send(heartbeats)
@@ -94,34 +99,34 @@ class HostLoop:
                 host.reply(engine.take_heartbeat_replies())
             self.deadline = min(engine.next_deadline(now), self._host_deadline)
             return False
-        if now > self.deadline + _LATE:
-            engine.note_stall(now)
+        if now > self.deadline + _STALL_THRESHOLD:
+            engine.raft.note_stall(now)
         if actions := engine.begin_iteration(now, host.wall_seconds()):
             host.send(actions)
         return True
 
     def finish(self) -> None:
-        """Write and sync what is new, then reply, apply entries, and send messages to other peers."""
+        """Write and sync, then reply, apply committed entries, and send messages to other peers."""
         engine, host, raft = self._engine, self._host, self._engine.raft
         synced_index, began = raft.synced_index, host.now()
-        if began > self._began + _LATE and not raft.is_leader:
-            # It has probably stored its vote. A candidate asks for those of the others next.
-            raft.wrote(began - self._began, began)
+        if began > self._began + _STALL_THRESHOLD and not raft.is_leader:
+            # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
+            raft.note_write(began - self._began, began)
         actions = engine.finish_iteration(began)
         finished = host.now()
-        if (sync := engine.take_sync()) is not None:
+        if (sync := engine.writer.take_sync()) is not None:
             host.sync(sync)
-        # Replies come first, because leaders and clients wait for them. The rest is mostly news of a commit.
+        # Replies go first, because leaders and clients are waiting for them. The rest is mostly commit notices.
         host.reply(engine.take_replies())
         if self._apply():
             host.reply(engine.take_replies())
         if raft.synced_index > synced_index:
             engine.counters.sync_seconds.add(finished - began)
-            raft.wrote(finished - self._began, finished)
+            raft.note_write(finished - self._began, finished)
         engine.counters.committed(raft.commit_index, finished)
         if (changes := engine.take_changes()) is not None:
             if changes.leader:
-                engine.leader_changed(finished, host.wall_seconds())
+                self._report_leader(finished, host.wall_seconds())
             host.changed(changes)
         if actions:
             host.send(actions)
@@ -130,7 +135,7 @@ class HostLoop:
         self.deadline = min(engine.next_deadline(now), self._host_deadline)
 
     def _apply(self) -> bool:
-        """Give the state machine what it has to apply. Return whether there was anything."""
+        """Pass an installed snapshot and committed entries to the state machine. Return whether there were any."""
         engine, host, raft, has_applied = self._engine, self._host, self._engine.raft, False
         if (snapshot := engine.take_restore()) is not None:
             host.restore(snapshot)
@@ -142,3 +147,19 @@ class HostLoop:
             host.apply(batch, raft.current_term)
             has_applied = True
         return has_applied
+
+    def _report_leader(self, now: float, wall_seconds: float) -> None:
+        """Count and log a leader change."""
+        raft = self._engine.raft
+        leader_id, term, reason = raft.leader_id, raft.current_term, raft.reason
+        if leader_id != raft.known_leader_id:
+            return  # A learner's leader hint has no term.
+        self._engine.counters.leader_changed(leader_id, term, reason, now, wall_seconds)
+        logger.info(
+            "%s: %s in term %d: %s",
+            raft.id,
+            "there is no leader" if leader_id is None else f"{leader_id} leads",
+            term,
+            reason,
+            extra={"event": "leader", "leader": leader_id, "term": term, "reason": reason},
+        )

@@ -73,7 +73,7 @@ class Promotion:
     def next_change(self, now: float) -> ClusterConfiguration | None:
         """Return the joint configuration that adds the listed learners that have caught up, or None."""
         raft = self._raft
-        if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.commits_in_term:
+        if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.has_committed_in_term:
             return None
         ready = {id for id, each in self._poller.recent(now).items() if _is_ready(id, each)}
         change = None

@@ -24,9 +24,8 @@ View = bytes | Iterable[bytes] | None
 #: state machine raised an exception, that takes the place of the view.
 ViewHandler = Callable[[int, View | BaseException], None]
 
-#: How many batches may wait for a slow state machine, and about how many bytes each may have.
+#: Maximum number of batches queued for a slow state machine.
 _QUEUE_MAX = 16
-APPLY_SIZE_MAX = 1024 * 1024
 #: How long a peer that is being closed waits for a state machine that is still applying entries, in seconds.
 _CLOSE_TIMEOUT = 30.0
 

@@ -183,7 +183,7 @@ class Compactor:
             return math.inf  # It does not know the members, which belong in a snapshot.
         if self._job is None and (self._requests or now >= self._check_at):
             self._check_at = now + _CHECK_INTERVAL
-            self._engine.compaction_waits(self._reason_to_wait())
+            self._engine.set_compaction_blocker(self._reason_to_wait())
             self._begin_next(now)
         return math.inf if self._job is not None else self._check_at + _CHECK_INTERVAL
 

@@ -51,8 +51,9 @@ from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
-from zmqraft.server.engine.engine import BackgroundSync, Changes, Engine
+from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
+from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import HostLoop
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
 from zmqraft.server.engine.peers.outbound import LinkAction
@@ -538,7 +539,7 @@ class _PeerThread:
             self._follow_members()
         self._doorkeeper: ZapAuthenticator | None = None
         self.compactor = Compactor(settings, self.engine, log)
-        self.transfers = TransferRequests(settings.id, self.engine)
+        self.transfers = TransferRequests(self.engine.raft, self.engine.transfer)
         self.local_updates = LocalUpdates(settings, self.engine.last_applied, lambda: self.engine.cluster_id)
         #: Set this, and call `wake`, to end `run`.
         self.is_closing = False
@@ -557,7 +558,7 @@ class _PeerThread:
         self._links_at = math.inf
         self._has_lost_link = False
         self._poller = zmq.Poller()
-        # Without the links, for the time of `Engine.idle_until`.
+        # Without the links, for the time of `FastPath.idle_until`.
         self._resting_poller = zmq.Poller()
         self._applier: Applier
         self._guarded: GuardedStateMachine
@@ -710,8 +711,8 @@ class _PeerThread:
         if self._close_until is None:
             self._close_until = now + _MAKING_WAY_TIMEOUT
             if len(engine.raft.configuration.peers) > 1:
-                engine.begin_transfer(None, now, f"{engine.raft.id} is being closed", must=True)
-        return not engine.is_transferring or now >= self._close_until
+                engine.transfer.begin(None, now, f"{engine.raft.id} is being closed", force=True)
+        return not engine.transfer.in_progress or now >= self._close_until
 
     def _stop_compacting(self) -> None:
         self.compactor.close()
@@ -736,7 +737,7 @@ class _PeerThread:
     def receive(self, deadline: float) -> bool:
         """Wait until a socket is readable or the deadline has come, and pass in what has arrived."""
         engine, has_work, began = self.engine, False, time.monotonic()
-        poller, idle_until = self._poller, engine.idle_until(began)
+        poller, idle_until = self._poller, engine.fast_path.idle_until(began)
         if idle_until > began:
             poller, deadline = self._resting_poller, min(deadline, idle_until)
         if self._links_at < deadline:
@@ -912,7 +913,7 @@ class _PeerThread:
         def done() -> None:
             now = time.monotonic()
             self.engine.counters.sync_seconds.add(now - sync.began)
-            self.engine.synced(sync, now)
+            self.engine.writer.finish_sync(sync, now)
 
         self._syncing.submit(sync.run, lambda: self.call_soon(done), self._fail_soon)
 

@@ -652,7 +652,7 @@ class Faults:
         def begin() -> None:
             local = leader.clock.local(self._cluster.now)
             with contextlib.suppress(ValueError):
-                leader.running.begin_transfer(target, local, "a fault", must=False)
+                leader.running.transfer.begin(target, local, "a fault", force=False)
 
         leader.call_soon(begin)
         self.delivered["transfer"] += 1

@@ -22,11 +22,12 @@ from zmqraft.errors import StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
-from zmqraft.server.engine.engine import BackgroundSync, Changes, Engine
+from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
-from zmqraft.server.engine.loop import HostLoop
+from zmqraft.server.engine.log_writer import BackgroundSync
+from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.runtime.applier import APPLY_SIZE_MAX, Applier, ViewHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, ViewHandler, restore_state
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
@@ -318,7 +319,7 @@ class SimulatedPeer:
         )
         self.local_updates = _LocalUpdates(self, self._cluster, engine.last_applied)
         self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.applied)
-        self.transfers = TransferRequests(self.id, engine)
+        self.transfers = TransferRequests(engine.raft, engine.transfer)
         self.compactor = Compactor(self.settings, engine, self.log)
         self.compactor.attach(self)
         self._loop = HostLoop(engine, self, apply_size_max=self._apply_size_max)
@@ -440,7 +441,7 @@ class SimulatedPeer:
             return
         self.in_iteration = True
         has_stored = self.disk.changes > changes or raft.synced_index < raft.log.last_index
-        if self.disk.sync_s and has_stored and not self.running.syncs_in_background:
+        if self.disk.sync_s and has_stored and not self.running.writer.syncs_in_background:
             self.slow_iterations += 1
             # The thread waits for the disk, and new messages wait for the thread. A leader that syncs in the background
             # does not wait here. Its sync takes time in `sync`.
@@ -452,7 +453,7 @@ class SimulatedPeer:
         self._loop.finish()
         self.disk_allowance = max(self.disk_allowance, self.running.raft.disk_allowance)
         self._cluster.turns += 1
-        self._cluster.fast_iterations += self.running.on_fast_path
+        self._cluster.fast_iterations += self.running.fast_path.is_active
         self.in_iteration = False
         self._schedule_next()
 
@@ -508,7 +509,7 @@ class SimulatedPeer:
     def finish_sync(self, sync: BackgroundSync) -> None:
         """Run a sync that was begun in the background."""
         sync.run()
-        self.call_soon(lambda: self.running.synced(sync, self.now()))
+        self.call_soon(lambda: self.running.writer.finish_sync(sync, self.now()))
 
     def apply(self, batch: EntryBatch, term: int) -> None:
         self._applier.submit(batch, term)

@@ -183,7 +183,7 @@ class Routes:
                 self._requests[peer.id].get(request.request_id) is request
                 and (request.incarnation, request.term) == (peer.incarnation, engine.raft.current_term)
                 and engine.raft.is_leader
-                and not engine.is_transferring
+                and not engine.transfer.in_progress
                 and not any(frames is request.frames for _, frames in peer.inbox)
             )
             if is_owed:

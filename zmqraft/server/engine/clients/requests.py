@@ -480,13 +480,13 @@ class ClientRequests:
             number = raft.begin_read()
             if is_crowded:
                 self._read_shares.add(number, identity)
-            commit_index = raft.commit_index if raft.commits_in_term else None
+            commit_index = raft.commit_index if raft.has_committed_in_term else None
             self._reads.append((number, commit_index, identity, message_id))
 
     def serve_reads(self) -> None:
         """Answer the linearizable reads that are confirmed."""
         reads, raft = self._reads, self._raft
-        if not reads or not raft.is_leader or not raft.commits_in_term:
+        if not reads or not raft.is_leader or not raft.has_committed_in_term:
             return
         confirmed, count = raft.confirmed_read(), len(reads)
         while reads and reads[0][0] <= confirmed:

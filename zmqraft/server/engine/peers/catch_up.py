@@ -133,7 +133,7 @@ class CatchUp:
         raft = self._raft
         if raft.role is not Role.LEARNER:
             return math.inf
-        return -math.inf if raft.leader_id is None else raft.leader_heard_at + _TIMEOUT
+        return -math.inf if raft.leader_id is None else raft.leader_contact_at + _TIMEOUT
 
     @property
     def deadline(self) -> float:

@@ -222,7 +222,7 @@ class InboundRpcs:
         if verdict is None:
             return None
         offset: tuple[int, ...] = ()
-        if verdict is SnapshotReply.WANTED:
+        if verdict is SnapshotReply.NEEDED:
             taken = self._snapshot.take(chunk, int(wall_seconds))
             if isinstance(taken, SnapshotBase):
                 self._identities.adopt(cluster_of(identity))
@@ -230,7 +230,7 @@ class InboundRpcs:
                 self._install(taken)
             elif taken != chunk.offset + len(chunk.data):
                 offset = (taken,)
-        elif verdict is SnapshotReply.HAVE and chunk.context_size is not None:
+        elif verdict is SnapshotReply.NOT_NEEDED and chunk.context_size is not None:
             # The snapshot is not needed, so answer as if all of it had arrived.
             offset = (chunk.size,)
         return Protocols.INSTALL_SNAPSHOT.encode_response(self._raft.current_term, *offset)

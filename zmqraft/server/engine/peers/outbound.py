@@ -264,7 +264,7 @@ class OutboundRpcs:
         term, success, conflict_index, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
         reply = AppendReply(self._checked_term(term), success, conflict_index)
         peer.close_requests(count, now)
-        has_news = self._raft.step_append_reply(peer.id, reply, now, count=count, takes_notices=peer.is_zmqraft)
+        has_news = self._raft.step_append_reply(peer.id, reply, now, count=count, supports_notices=peer.is_zmqraft)
         if not success or term < self._raft.current_term:
             peer.give_up()
         return has_news
@@ -511,7 +511,7 @@ class OutboundRpcs:
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *question], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
-        message = self._raft.message_to(peer.id, now, takes_notices=peer.is_zmqraft)
+        message = self._raft.message_to(peer.id, now, supports_notices=peer.is_zmqraft)
         if isinstance(message, SendAppend):
             key = (message, self._size_for(peer))
             if self._append[0] != key:

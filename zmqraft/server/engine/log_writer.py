@@ -1,0 +1,192 @@
+"""Persistence of Raft's durable state: the term and vote, the log, and the cluster configuration.
+
+`LogWriter` performs steps 1 to 3 of the host contract in `zmqraft.core.raft`. Writes and syncs normally block the loop,
+once per iteration. A leader with a large batch or a slow disk syncs in the background instead, so that heartbeats keep
+flowing. Its entries count toward the quorum only once that sync has completed.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.core.messages import CheckpointToLog, TruncateLog
+from zmqraft.core.raft import Raft
+from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.server.config.settings import Limits
+from zmqraft.server.engine.peers.polling import AdmissionRecord
+
+__all__ = ["BackgroundSync", "LogWriter"]
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class BackgroundSync:
+    """A sync of the leader's entries up to ``last_index``. Any thread may call ``run``."""
+
+    run: Callable[[], None]
+    last_index: int
+    began: float
+
+
+class LogWriter:
+    """Writer of the log and the state file. Times are in seconds.
+
+    Args:
+        raft: The core whose state is persisted.
+        log: The log.
+        persistence: The state file.
+        limits: Source of the batch size at which syncs move to the background.
+        timeout: How long a background sync may take before the leader steps down, excluding `Raft.disk_allowance`.
+        on_truncate: Called before uncommitted entries are truncated.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        log: LogBase,
+        persistence: PersistenceBase,
+        limits: Limits,
+        timeout: float,
+        on_truncate: Callable[[], None],
+    ) -> None:
+        self._raft = raft
+        self._log = log
+        self._persistence = persistence
+        self._limits = limits
+        self._timeout = timeout
+        self._on_truncate = on_truncate
+        self._stored_record = AdmissionRecord.decode(persistence.admission)
+        #: The configuration last saved by `store_configuration`.
+        self.stored_configuration: ClusterConfiguration | None = None
+        #: The updates proposed in this iteration, until `write_proposals`. They are replicated from memory meanwhile.
+        self.proposals: EntryBatch | None = None
+        #: The background sync in flight.
+        self.running_sync: BackgroundSync | None = None
+        self._unstarted_sync: BackgroundSync | None = None
+        # Bytes of proposals that no sync covers yet.
+        self._unsynced_size = 0
+
+    # --- state file -------------------------------------------------------------------------------------------------
+
+    def store_vote(self, record: AdmissionRecord) -> None:
+        """Persist the admission record, the term and the vote, if they have changed."""
+        raft, stored = self._raft, self._persistence
+        # The record goes first: without it, a term or an entry would look like the data of an admitted peer.
+        if record is not self._stored_record and record != self._stored_record:
+            stored.update_admission(record.encode())
+        self._stored_record = record
+        if (raft.current_term, raft.voted_for) != (stored.current_term, stored.voted_for):
+            stored.update_vote(raft.current_term, raft.voted_for)
+
+    def store_configuration(self) -> None:
+        """Copy the current configuration to the state file, where zmq-raft expects it and compaction cannot remove it.
+
+        The log must be synced. The initial configuration is stored too, so that from then on membership changes only
+        through the log, and not by editing the configuration file.
+        """
+        configuration, index = self._raft.configuration, self._raft.configurations.current_index
+        peers, stored = configuration.to_value(), self._persistence
+        if index < self._log.first_index:
+            if stored.peers != peers:
+                stored.update_peers(peers, None, None)
+        elif stored.peers_index != index or stored.peers != peers:
+            stored.update_peers(peers, self._log.read(index, index, 0).request_id(0), index)
+        self.stored_configuration = configuration
+
+    # --- log --------------------------------------------------------------------------------------------------------
+
+    def write(self) -> None:
+        """Apply the core's pending log effects, without syncing."""
+        for effect in self._raft.take_log_effects():
+            if isinstance(effect, TruncateLog):
+                logger.warning(
+                    "%s: truncating the log after index %d: uncommitted entries conflict with the new leader's log",
+                    self._raft.id,
+                    effect.index,
+                )
+                self._on_truncate()
+                self._log.truncate_after(effect.index)
+            elif isinstance(effect, CheckpointToLog):
+                self._log.append(EntryBatch.from_entries([LogEntry.checkpoint(effect.index, effect.term)]))
+            elif isinstance(effect.entries, EntryBatch):
+                self._log.append(effect.entries)
+            else:
+                raise TypeError(f"entries must be an EntryBatch, not {type(effect.entries).__name__}")
+
+    def write_proposals(self) -> None:
+        """Like `write`, and count `proposals` toward the next sync."""
+        self.write()
+        if self.proposals is not None:
+            self._unsynced_size += self.proposals.size
+            self.proposals = None
+
+    def sync(self) -> None:
+        """Sync the whole log in the calling thread. This supersedes a background sync."""
+        self.running_sync = None
+        self._unsynced_size = 0
+        self._log.sync()
+        self._raft.log_synced()
+
+    # --- background syncs -------------------------------------------------------------------------------------------
+
+    @property
+    def syncs_in_background(self) -> bool:
+        """Whether the next sync belongs in the background. A new configuration is always synced in the loop."""
+        raft = self._raft
+        is_slow = self._unsynced_size >= self._limits.background_size_min or raft.has_slow_disk
+        is_eligible = raft.is_leader and raft.configuration is self.stored_configuration
+        return is_eligible and (is_slow or self.running_sync is not None)
+
+    def begin_sync(self, now: float) -> None:
+        """Prepare a background sync, unless one is in flight. Entries appended meanwhile wait for the next one."""
+        if self.running_sync is not None:
+            return
+        self._unsynced_size = 0
+        run = self._log.begin_sync()
+        if run is None:
+            self._raft.log_synced()
+        else:
+            self.running_sync = self._unstarted_sync = BackgroundSync(run, self._raft.log.last_index, now)
+
+    def take_sync(self) -> BackgroundSync | None:
+        """Return the sync that the host must start, if any. The host calls `finish_sync` when it completes."""
+        sync, self._unstarted_sync = self._unstarted_sync, None
+        return sync
+
+    def finish_sync(self, sync: BackgroundSync, now: float) -> None:
+        """Record a completed background sync. It counts only if this peer has been the leader throughout."""
+        self._raft.note_write(now - sync.began, now)
+        if sync is self.running_sync:
+            self.running_sync = None
+            self._raft.log_synced(sync.last_index)
+
+    def abandon_sync(self) -> None:
+        """Ignore the sync in flight after a change of role or term, because its entries may be truncated."""
+        self.running_sync = None
+
+    @property
+    def sync_deadline(self) -> float:
+        """When the sync in flight becomes overdue."""
+        sync = self.running_sync
+        return math.inf if sync is None else sync.began + self._timeout + self._raft.disk_allowance
+
+    @property
+    def lags_quorum(self) -> bool:
+        """Whether the followers have committed the entries that this leader is still syncing.
+
+        If they have not, their disks are just as slow, and none of them would be a better leader.
+        """
+        return self.running_sync is not None and self._raft.commit_index >= self.running_sync.last_index
+
+    def check_sync(self, now: float) -> None:
+        """Step down if the sync is overdue, so that the cluster can elect a leader with a working disk."""
+        if now >= self.sync_deadline and self.lags_quorum:
+            limit = f"{self._timeout + self._raft.disk_allowance:.1f} s"
+            logger.warning("%s: log sync has taken more than %s; stepping down", self._raft.id, limit)
+            self._raft.step_down(now, f"a sync of {self._raft.id} takes more than {limit}")
