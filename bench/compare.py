@@ -139,7 +139,7 @@ class System(Measured):
     async def measure(self, result: Result, seconds: float) -> None:
         with contextlib.ExitStack() as stack:
             servers = [
-                stack.enter_context(Process(command, self.directory / f"{number}.out", environment=self.environment))
+                stack.enter_context(Process(command, self.directory / f"{number}.out", env=self.environment))
                 for number, command in enumerate(self.commands())
             ]
             await asyncio.wait_for(self.bootstrap(), _START_TIMEOUT_S)

@@ -62,8 +62,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, help="a directory on the disk that is meant")
     arguments = parser.parse_args()
     spawn = multiprocessing.get_context("spawn")
-    with tempfile.TemporaryDirectory(dir=arguments.data) as directory, contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(Path(directory), 3, stack)
+    with tempfile.TemporaryDirectory(dir=arguments.data) as directory, ProcessCluster(Path(directory), 3) as cluster:
         cluster.start()
         client = cluster.client()
         client.request_update(None, b"ready")
@@ -71,7 +70,7 @@ def main() -> None:
         for name in (None, *(flood.__name__ for flood in ALL)):
             leader = client.request_config().leader_id
             assert leader is not None
-            memory_kib = resident_kib(cluster.running[leader].process.pid)
+            memory_kib = resident_kib(cluster.running[leader].pid)
             has_begun = spawn.Event()
             process = spawn.Process(target=run_flood, args=(name, cluster.urls[leader], has_begun), daemon=True)
             if name is not None:
@@ -84,7 +83,7 @@ def main() -> None:
             p50, p99 = (latencies[int(len(latencies) * part)] for part in (0.5, 0.99))
             if name in (None, nothing_but_computing.__name__):
                 usual = p99
-            grown_mib = (resident_kib(cluster.running[leader].process.pid) - memory_kib) / 1024
+            grown_mib = (resident_kib(cluster.running[leader].pid) - memory_kib) / 1024
             (status,) = client.request(Protocols.PEER_STATUS)
             leaders = "the same leader"
             if status["leaderId"] != leader:

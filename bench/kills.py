@@ -9,15 +9,14 @@ the result of a call that they have made since then. No call may fail, get lost,
 from __future__ import annotations
 
 import argparse
-import contextlib
 import statistics
 import tempfile
 import time
 from pathlib import Path
 
+from support.applications import ScriptCluster
 from support.journal import Journal
 from support.local_cluster import wait_for
-from support.programs import Programs
 from zmqraft import Client
 from zmqraft.client import ZmqRaftClient
 
@@ -27,22 +26,20 @@ SECRET = "demo"
 class Calls:
     """The calls that a peer makes from now on."""
 
-    def __init__(self, programs: Programs, name: str) -> None:
-        self._path = programs.directory / f"{name}.out"
+    def __init__(self, programs: ScriptCluster, name: str) -> None:
+        self._output = programs.running[name].output
         self._began_at = time.monotonic()
-        self._offset = self._path.stat().st_size if self._path.exists() else 0
+        self._offset = len(self._output)
 
     def first_result(self) -> float | None:
         """Return after how many seconds the first one has ended, or None."""
-        with self._path.open("rb") as file:
-            file.seek(self._offset)
-            calls = [line.split() for line in file.read().splitlines() if line[1:2] == b"-"]
+        calls = [line.split() for line in self._output[self._offset :] if line[1:2] == "-"]
         return min(
             (float(call[2]) - self._began_at for call in calls if float(call[1]) >= self._began_at), default=None
         )
 
 
-def measure(programs: Programs, name: str) -> tuple[bool, float]:
+def measure(programs: ScriptCluster, name: str) -> tuple[bool, float]:
     """Kill a peer, and start it again. Return whether it was the leader, and how long the others had to wait."""
     with ZmqRaftClient([*programs.peers.items()], secret=SECRET) as client:
         leads = client.request_config().leader_id == name
@@ -54,15 +51,15 @@ def measure(programs: Programs, name: str) -> tuple[bool, float]:
     return leads, waited
 
 
-def start(programs: Programs, name: str) -> None:
+def start(programs: ScriptCluster, name: str) -> None:
     """Start a peer, and wait for its first result."""
+    programs.python(name, "program.py", name)
     calls = Calls(programs, name)
-    programs.start(name, "program.py", name)
-    if len(programs.processes) > 1:
+    if len(programs.running) > 1:
         wait_for(calls.first_result, f"results of {name}")
 
 
-def check(programs: Programs) -> int:
+def check(programs: ScriptCluster) -> int:
     """Return how many calls there were. Raise ValueError if one has failed, got lost, or has taken effect twice."""
     lines = [line for name in programs.peers for line in programs.lines(name)]
     with Client(programs.peers, secret=SECRET) as client:
@@ -75,7 +72,7 @@ def check(programs: Programs) -> int:
 
 def run_round() -> tuple[list[tuple[bool, float]], int]:
     """Kill each peer of a new cluster. Return what `measure` has returned, and the number of calls."""
-    with tempfile.TemporaryDirectory() as directory, contextlib.closing(Programs(Path(directory))) as programs:
+    with tempfile.TemporaryDirectory() as directory, ScriptCluster(Path(directory)) as programs:
         programs.write("program.py", (Path(__file__).parents[1] / "tests/support/journal.py").read_text("utf-8"))
         for name in programs.peers:
             start(programs, name)

@@ -22,19 +22,18 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from bench.processes import cpu_s
-from support.command import free_ports, started_command
-from support.process_cluster import PeerProcess, ProcessCluster
+from support.command import free_ports
+from support.process_cluster import ProcessCluster
 from zmqraft.client import ZmqRaftClient
 
 IN_FLIGHT = (1, 1024)
 
 
 class WatchedCluster(ProcessCluster):
-    def begin(self, *ids: str, prefix: Sequence[str] = ()) -> None:
+    def begin(self) -> None:
         self.www = {peer_id: f"http://127.0.0.1:{port}" for peer_id, port in zip(self.ids, free_ports(3), strict=True)}
         for peer_id, www in self.www.items():
-            command = started_command("run", "-c", self.config, "--www", www, peer_id, prefix=prefix)
-            self.running[peer_id] = PeerProcess(self._stack.enter_context(command))
+            self.launch(peer_id, "--www", www)
 
 
 def watch(urls: Sequence[str], has_begun: multiprocessing.synchronize.Event) -> None:
@@ -66,7 +65,7 @@ def watching(urls: Sequence[str]) -> Iterator[None]:
 
 def busy_shares(cluster: ProcessCluster, seconds: float) -> list[float]:
     """Return how busy each peer keeps a processor."""
-    pids = [peer.process.pid for peer in cluster.running.values()]
+    pids = [peer.pid for peer in cluster.running.values()]
     began, before = time.perf_counter(), [cpu_s(pid) for pid in pids]
     time.sleep(seconds)
     after, elapsed = [cpu_s(pid) for pid in pids], time.perf_counter() - began
@@ -96,7 +95,7 @@ def main() -> None:
         for kind in (ProcessCluster, WatchedCluster):
             directory = Path(name) / kind.__name__
             directory.mkdir()
-            clusters.append(kind(directory, 3, stack))
+            clusters.append(stack.enter_context(kind(directory, 3)))
             clusters[-1].start()
         plain, watched = (cluster.client() for cluster in clusters)
         assert isinstance(clusters[1], WatchedCluster)

@@ -261,7 +261,7 @@ def measure_updates(directory: Path, subscribers: int, count: int) -> tuple[Rate
         following = Subscribers(follow_log, subscribers, running.urls, first, first + count, True)
         with following:
             following.wait(first)
-            pids = [peer.process.pid for peer in running.peers]
+            pids = [peer.pid for peer in running.peers]
             rate = _measure(following, pids, partial(feed.update, count), first, first + count)
             return rate, following.sizes()
 

@@ -163,7 +163,7 @@ class System(abc.ABC):
                 find_leader(urls, SECRET, START_TIMEOUT_S)
             except BenchError:
                 for peer in peers:
-                    peer.process.check()
+                    peer.check()
                 raise
             yield Running(peers, self._load(urls, directory, peers))
 
@@ -176,10 +176,10 @@ class System(abc.ABC):
             command = [self._programs.loadgen, count, in_flight, size_bytes, SECRET, ",".join(urls)]
             try:
                 environment = {**os.environ, "LOADGEN_KEYS": b"".join(KEYS).decode()}
-                text = run(list(map(str, command)), directory / "loadgen.out", timeout, environment=environment)
+                text = run(list(map(str, command)), directory / "loadgen.out", timeout, env=environment)
             except BenchError:
                 for peer in peers:
-                    peer.process.check()
+                    peer.check()
                 raise
             return Measurement.parse(text)
 
@@ -227,7 +227,7 @@ class ZmqRaft(System):
     def process(self, command: Sequence[str], config: Path, peer_id: str) -> Process:
         """Return the process of a peer. ``command`` is what comes before the options of ``zmqraft run``."""
         log = config.with_name(f"{peer_id}.out")
-        return Process([*command, "-c", config, peer_id], log, environment=self.environment)
+        return Process([*command, "-c", config, peer_id], log, env=self.environment)
 
 
 class ZmqRaftWithKeys(ZmqRaft):

@@ -7,28 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import shutil
 import signal
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import zmqraft
 from chaos.client import KINDS as CLIENT_KINDS
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
-from support.command import WAIT_TIMEOUT_S, started_program, write_config
-from support.process_cluster import SECRET, PeerProcess
+from support.process import PYTHON, ZMQRAFT, Process
+from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
-from zmqraft.protocol import LogEntry, Protocols
-from zmqraft.server import FileLog
-from zmqraft.testing.entries import read_all
+from zmqraft.protocol import Protocols
 from zmqraft.testing.histories import Operation
 
 __all__ = ["ChaosError", "ChaosTimeoutError", "Clients", "Cluster", "wait_until"]
@@ -45,7 +40,6 @@ import runpy, select, time
 time.sleep = lambda seconds: select.select([], [], [], seconds)
 runpy.run_module("zmqraft", run_name="__main__")
 """
-_TESTS = Path(__file__).parents[1]
 
 
 class ChaosError(AssertionError):
@@ -72,7 +66,7 @@ def is_stopped(pid: int) -> bool:
         return False
 
 
-class Cluster:
+class Cluster(ProcessCluster):
     """Peers with a key-value store, by their ids. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
@@ -82,104 +76,73 @@ class Cluster:
         members: list[str],
         spares: list[str],
         environments: Mapping[str, Mapping[str, str]],
-        stack: contextlib.ExitStack,
         *,
         index_file_capacity: int,
     ) -> None:
+        self._network = network
+        urls = {peer_id: network.url(peer_id) for peer_id in [*members, *spares]}
+        super().__init__(directory, urls, indexFileCapacity=index_file_capacity)
         self.members = list(members)
         self.spares = list(spares)
-        self.directory = directory
-        self._network = network
         self._environments = environments
-        self._stack = stack
         self._lock = threading.RLock()
         self._closed = False
-        self._running: dict[str, PeerProcess] = {}
-        #: The peers that may end now because of their disk, with the message that they must log.
+        #: The peers that may exit now because of a disk fault, with the message that they must log.
         self._may_end: dict[str, str] = {}
-        self._said: list[str] = []
-        #: A client for each machine, by its url.
+        #: A client for each machine, by its URL.
         self._clients: dict[str, ZmqRaftPeerClient] = {}
-        self._pool = stack.enter_context(ThreadPoolExecutor(16))
-        self._index_file_capacity = index_file_capacity
-        self._configs: dict[str, Path] = {}
-        for peer_id in [*members, *spares]:
+        self._pool = self.enter_context(ThreadPoolExecutor(16))
+        for peer_id in self.ids:
             self.configure(peer_id, members)
             url = network.direct_url(peer_id)
-            self._clients[url] = stack.enter_context(ZmqRaftPeerClient(url, secret=SECRET))
+            self._clients[url] = self.enter_context(ZmqRaftPeerClient(url, secret=SECRET))
 
-    def configure(self, peer_id: str, listed: Sequence[str]) -> None:
-        """Set the peer list for the next start of a peer."""
-        own = self.directory / f"peer-{peer_id}"
-        own.mkdir(exist_ok=True)
-        written = write_config(
-            own,
-            [[each, self._network.url(each, seen_from=peer_id)] for each in listed],
-            secret=SECRET,
-            indexFileCapacity=self._index_file_capacity,
-            router=None if peer_id in listed else {"bind": self._network.url(peer_id)},
-        )
-        # The peer may be reading its file just now.
-        self._configs[peer_id] = written.replace(own / "peer.json")
+    def url(self, peer_id: str, seen_from: str | None = None) -> str:
+        return self._network.url(peer_id, seen_from)
 
     @property
-    def urls(self) -> list[str]:
-        """The urls of the members."""
-        return [self._network.url(peer_id) for peer_id in self.members]
-
-    def data(self, peer_id: str) -> Path:
-        return self.directory / f"peer-{peer_id}" / "data" / peer_id
+    def endpoints(self) -> list[str]:
+        """The URLs of the current members."""
+        return [self.urls[peer_id] for peer_id in self.members]
 
     # --- processes --------------------------------------------------------------------------------------------------
 
-    def begin(self, *peer_ids: str) -> None:
-        """Start those of these peers that are not running, without waiting for them."""
+    def launch(self, peer_id: str) -> None:
+        """Start a peer, unless it is running."""
         with self._lock:
-            for peer_id in peer_ids:
-                if not self._closed and self.process(peer_id) is None:
-                    environment = self._environments.get(peer_id)
-                    main = ("-c", _MAIN_UNDER_FAKETIME) if environment else ("-m", "zmqraft")
-                    arguments = ("kv", "run", "-c", str(self._configs[peer_id]), "--log-level=info", peer_id)
-                    command = started_program(
-                        [*self._network.prefix(peer_id), sys.executable, "-W", "error", *main, *arguments],
-                        environment=environment,
-                    )
-                    self._running[peer_id] = PeerProcess(self._stack.enter_context(command))
+            if not self._closed and self.process(peer_id) is None:
+                env = self._environments.get(peer_id)
+                self.command = (*((*PYTHON, "-c", _MAIN_UNDER_FAKETIME) if env else ZMQRAFT), "kv", "run")
+                super().launch(peer_id, "--log-level=info", prefix=self._network.prefix(peer_id), env=env)
 
-    def process(self, peer_id: str) -> PeerProcess | None:
+    def process(self, peer_id: str) -> Process | None:
         """Return the process of a peer, or None if it does not run.
 
         Raise ChaosError if it has ended without a reason.
         """
         with self._lock:
-            peer = self._running.get(peer_id)
-            if peer is None or peer.process.poll() is None:
+            peer = self.running.get(peer_id)
+            if peer is None or peer.poll() is None:
                 return peer
-            del self._running[peer_id]
-            status = peer.end(None)
-            self._keep(peer_id, peer)
             reason = self._may_end.get(peer_id)
-            if reason is not None and status in _FAILED and peer.has_said(reason):
+            if self._retire(peer_id) in _FAILED and reason is not None and peer.has_logged(reason):
                 return None
-            raise ChaosError(f"peer {peer_id} has ended with {status}: {''.join(peer.said[-20:])}")
+            raise ChaosError(f"peer {peer_id} exited unexpectedly: {peer}")
 
-    def running(self) -> list[str]:
-        return [peer_id for peer_id in self._configs if self.process(peer_id) is not None]
+    def alive(self) -> list[str]:
+        return [peer_id for peer_id in self.ids if self.process(peer_id) is not None]
 
     def kill(self, peer_id: str) -> bool:
         """Kill a peer. Return whether it was still running."""
         with self._lock:
-            peer = self.process(peer_id)
-            if peer is None:
+            if (peer := self.process(peer_id)) is None:
                 return False
-            del self._running[peer_id]
-            status = peer.end(signal.SIGKILL)
-            self._keep(peer_id, peer)
-            if status != -signal.SIGKILL:
-                # It ended before the signal. Check whether it had a reason.
-                self._running[peer_id] = peer
+            if peer.close() != -signal.SIGKILL:
+                # It exited before the signal. Check whether it was allowed to.
                 self.process(peer_id)
-            return status == -signal.SIGKILL
+                return False
+            self._retire(peer_id)
+            return True
 
     @contextlib.contextmanager
     def down(self, *peer_ids: str) -> Iterator[None]:
@@ -196,19 +159,14 @@ class Cluster:
             self.configure(peer_id, self.members)
 
     def stop_all(self) -> None:
-        """Stop all peers with SIGTERM, and check that they end without an error."""
-        with self._lock:
-            peers = {peer_id: self._running.pop(peer_id) for peer_id in self.running()}
+        """Stop all peers with SIGTERM, and check that they exit cleanly."""
+        # A removed peer may have just started, and not handle the signal yet.
+        peers = {peer_id: self.running[peer_id].wait_ready() for peer_id in self.alive()}
         for peer in peers.values():
-            # A removed peer may have started just now, before it handles the signal.
-            peer.wait_ready()
-        for peer in peers.values():
-            peer.process.send_signal(signal.SIGTERM)
+            peer.terminate()
         for peer_id, peer in peers.items():
-            status = peer.end(None)
-            self._keep(peer_id, peer)
-            if status != 0:
-                raise ChaosError(f"peer {peer_id} was asked to end, and has with {status}: {''.join(peer.said[-20:])}")
+            if self._retire(peer_id) != 0:
+                raise ChaosError(f"peer {peer_id} failed to shut down: {peer}")
 
     @contextlib.contextmanager
     def may_end(self, peer_id: str, saying: str) -> Iterator[None]:
@@ -227,18 +185,21 @@ class Cluster:
                 finally:
                     del self._may_end[peer_id]
 
-    def _keep(self, peer_id: str, peer: PeerProcess) -> None:
-        with (self.directory / f"peer-{peer_id}" / "said").open("a") as file:
-            file.writelines([*peer.said, f"--- ended with {peer.process.returncode}\n"])
-        if not self._closed and peer.has_said("the objects cannot be used"):
-            raise ChaosError(f"the store of peer {peer_id} has failed: {''.join(peer.said[-20:])}")
+    def _retire(self, peer_id: str) -> int:
+        """Wait for a peer to exit, check its log, and return its exit status."""
+        peer = self.running.pop(peer_id)
+        status = peer.finish()
+        if peer.has_logged("the objects cannot be used"):
+            raise ChaosError(f"the store of peer {peer_id} failed: {peer}")
+        return status
 
-    def close(self) -> None:
-        """Start no more peers, and save the logs of the running ones."""
+    def seal(self) -> None:
+        """Start no more peers, and save the logs of all processes."""
         with self._lock:
             self._closed = True
-            for peer_id, peer in self._running.items():
-                self._keep(peer_id, peer)
+            for peer_id, processes in self.history.items():
+                lines = [line for each in processes for line in (*each.log, f"--- exit status {each.poll()}")]
+                (self.directory / f"{peer_id}.log").write_text("\n".join(lines))
 
     # --- what they say ----------------------------------------------------------------------------------------------
 
@@ -288,7 +249,7 @@ class Cluster:
 
     def leader(self) -> str | None:
         """Return the peer that claims to lead in the highest term, or None."""
-        infos = self.log_infos(list(self.running()))
+        infos = self.log_infos(self.alive())
         leaders = [(info.term, peer_id) for peer_id, info in infos.items() if info is not None and info.is_leader]
         return max(leaders)[1] if leaders else None
 
@@ -314,64 +275,36 @@ class Cluster:
 
     def with_data(self) -> list[str]:
         """Return the peers that have a log."""
-        return [peer_id for peer_id in self._configs if (self.data(peer_id) / "log").exists()]
-
-    def entries(self, peer_id: str) -> list[LogEntry]:
-        """Return all entries of a stopped peer."""
-        data = self.data(peer_id)
-        with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
-            return read_all(log, 1 << 20)
+        return [peer_id for peer_id in self.ids if (self.data(peer_id) / "log").exists()]
 
 
 class Clients:
     """The processes of the clients, by their kinds."""
 
-    def __init__(
-        self, directory: Path, network: Network, cluster: Cluster, seed: int, stack: contextlib.ExitStack
-    ) -> None:
-        self._histories = {kind: directory / f"history-{kind.replace(' ', '-')}" for kind in CLIENT_KINDS}
-        self._processes = {}
+    def __init__(self, network: Network, cluster: Cluster, seed: int) -> None:
+        self._histories = {kind: cluster.directory / f"history-{kind.replace(' ', '-')}" for kind in CLIENT_KINDS}
+        self.processes: dict[str, Process] = {}
         for node, (kind, history) in zip(itertools.cycle(CLIENTS), self._histories.items(), strict=False):
-            urls = [network.url(peer_id, seen_from=node) for peer_id in [*cluster.members, *cluster.spares]]
-            command = [sys.executable, "-W", "error", "-m", "chaos.client", kind, "--url", *urls, "--secret", SECRET]
-            command += ["--history", str(history), "--seed", str(seed)]
-            self._processes[kind] = stack.enter_context(
-                started_program([*network.prefix(node), *command], environment=program_environment())
-            )
-
-    @property
-    def kinds(self) -> list[str]:
-        return list(self._processes)
-
-    def pid(self, kind: str) -> int:
-        self.check()
-        return self._processes[kind].pid
+            urls = [network.url(peer_id, seen_from=node) for peer_id in cluster.ids]
+            command = [*network.prefix(node), *PYTHON, "-m", "chaos.client", kind, "--url", *urls, "--secret", SECRET]
+            self.processes[kind] = cluster.enter_context(Process(*command, "--history", history, "--seed", str(seed)))
 
     def check(self) -> None:
-        """Raise ChaosError if a client has ended."""
-        for kind, process in self._processes.items():
+        """Raise ChaosError if a client has exited."""
+        for kind, process in self.processes.items():
             if process.poll() is not None:
-                assert process.stderr is not None
-                raise ChaosError(f"client {kind!r} has ended: {process.stderr.read().decode()}")
-
-    def signal(self, kind: str, number: signal.Signals) -> None:
-        self._processes[kind].send_signal(number)
+                process.finish()
+                raise ChaosError(f"client {kind!r} exited unexpectedly: {process}")
 
     def stop(self) -> None:
-        """Stop all clients, and wait until they have ended."""
-        for process in self._processes.values():
+        """Stop all clients, and check that they exit cleanly."""
+        for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
-            process.send_signal(signal.SIGTERM)
-        for kind, process in self._processes.items():
-            _, said = process.communicate(timeout=WAIT_TIMEOUT_S)
-            if process.returncode != 0:
-                raise ChaosError(f"client {kind!r} has ended with {process.returncode}: {said.decode()}")
+            process.terminate()
+        for kind, process in self.processes.items():
+            if process.finish() != 0:
+                raise ChaosError(f"client {kind!r} failed to shut down: {process}")
 
     def history(self) -> list[Operation]:
         """Return all operations so far."""
         return [each for path in self._histories.values() if path.exists() for each in read_history(path)]
-
-
-def program_environment() -> dict[str, str]:
-    """Return the environment for Python processes that import this package and the tested zmqraft."""
-    return {"PYTHONPATH": os.pathsep.join([str(_TESTS), str(Path(zmqraft.__file__).parents[1])])}

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import shutil
-import signal
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -20,9 +17,9 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from chaos.cluster import program_environment
 from chaos.run import INVALID, OK, VIOLATION, Report, kinds_of
 from support.namespaces import ISOLATED, missing_for_network
+from support.process import PYTHON, Process
 
 __all__ = ["BESIDE_S", "Runs", "main"]
 
@@ -48,7 +45,7 @@ class Runs:
         _, missing = kinds_of(namespaces=not self._proxies)
         self.missing += [f"no {kind}: {reason}" for kind, reason in missing.items()]
         self._pool = ThreadPoolExecutor(jobs)
-        self._running: set[subprocess.Popen[bytes]] = set()
+        self._running: set[Process] = set()
         self._lock = threading.Lock()
         self._closed = False
 
@@ -86,14 +83,7 @@ class Runs:
                 if self._closed:
                     report.message = "it was interrupted"
                     return report
-                process = subprocess.Popen(
-                    self._command(seed, directory),
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    env={**os.environ, **program_environment()},
-                    start_new_session=True,
-                )
+                process = Process(*self._command(seed, directory), stdout=output, stderr=output, group=True)
                 self._running.add(process)
             try:
                 process.wait(self._seconds + BESIDE_S)
@@ -114,20 +104,18 @@ class Runs:
 
         It ends either by a signal or with the first process of its namespace.
         """
-        program = [sys.executable, "-W", "error", "-m", "chaos.run", "--seed", str(seed)]
+        program = [*PYTHON, "-m", "chaos.run", "--seed", str(seed)]
         program += ["--seconds", str(self._seconds), "--directory", str(directory)]
         if self._proxies:
             return [*_obeying_parent("TERM"), *program, "--proxies"]
         return [*_obeying_parent("KILL"), *ISOLATED, *program]
 
-    def _end(self, process: subprocess.Popen[bytes]) -> None:
+    def _end(self, process: Process) -> None:
         if process.poll() is None and self._proxies:
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_END_S)
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+        process.close()
         with self._lock:
             self._running.remove(process)
 

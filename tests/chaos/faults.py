@@ -11,7 +11,6 @@ import itertools
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import threading
@@ -23,10 +22,10 @@ from random import Random
 from chaos.cluster import ChaosError, Clients, Cluster, is_stopped, wait_until
 from chaos.network import CLIENTS, Cut, Network
 from chaos.schedule import Fault
-from support.command import started_program
 from support.missing import missing_for_loop, missing_for_strace
 from support.namespaces import Way
-from support.process_cluster import SECRET, PeerProcess
+from support.process import Process, run_process
+from support.process_cluster import SECRET
 from zmqraft import RequestExpiredError, RequestTimeoutError, new_request_id
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigUpdateRefusedError
@@ -70,7 +69,7 @@ def missing_for(kind: str, *, namespaces: bool) -> str | None:
 
 
 def _missing_for_attaching() -> str | None:
-    with started_program(["sleep", "60"]) as process:
+    with Process("sleep", "60") as process:
         try:
             with Tracer(process.pid, ["-e", "trace=fdatasync"], Path(os.devnull)):
                 return None
@@ -122,13 +121,7 @@ def _missing_for_clock() -> str | None:
     with tempfile.TemporaryDirectory() as directory:
         clock = Clock(Path(directory) / "clock")
         clock.set(5000)
-        result = subprocess.run(
-            [sys.executable, "-c", "import time; print(time.time())"],
-            env={**os.environ, **clock_environment(clock.file)},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        result = run_process(sys.executable, "-c", "import time; print(time.time())", env=clock_environment(clock.file))
         if result.returncode != 0 or not 4000 < float(result.stdout) - time.time() < 6000:
             return f"libfaketime does not work here: {result.stderr.strip()[:200]}"
         return None if clock.was_read() else "the file system does not say when a file was read"
@@ -137,42 +130,24 @@ def _missing_for_clock() -> str | None:
 # --- system calls ---------------------------------------------------------------------------------------------------
 
 
-class Tracer:
-    """strace, attached to a running process until the end of ``with``."""
+class Tracer(Process):
+    """strace, attached to a running process until the end of ``with``.
+
+    It must be killed, not terminated: if the traced process is killed during a delay, strace waits for it forever and
+    ignores SIGTERM, and the process cannot exit before strace does.
+    """
 
     def __init__(self, pid: int, options: Sequence[str], output: Path) -> None:
-        self._command = ["strace", "-f", "-p", str(pid), *options, "-e", "signal=none", "-o", str(output)]
+        super().__init__("strace", "-f", "-p", str(pid), *options, "-e", "signal=none", "-o", output)
         self._output = output
-        self._stack = contextlib.ExitStack()
-
-    def __enter__(self) -> Tracer:
-        with contextlib.ExitStack() as stack:
-            self._process = stack.enter_context(started_program(self._command))
-            assert self._process.stderr is not None
-            line = self._process.stderr.readline().decode()
-            if "attached" not in line:
-                raise ChaosError(line.strip())
-            # strace reports new and ended threads. Read that, so that the pipe does not fill up.
-            reader = threading.Thread(target=self._process.stderr.read, daemon=True)
-            reader.start()
-            stack.callback(reader.join)
-            stack.callback(self._let_go)
-            self._stack = stack.pop_all()
-        return self
-
-    def _let_go(self) -> None:
-        # If a traced process is killed during a delay, strace waits for it for ever, and ignores SIGTERM. The process
-        # cannot end before strace does.
-        self._process.kill()
-        self._process.wait()
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        if "attached" not in (line := self.wait_until(lambda: self.log, "a message")[0]):
+            self.close()
+            raise ChaosError(line)
 
     @property
     def is_attached(self) -> bool:
         """Whether the traced process still exists."""
-        return self._process.poll() is None
+        return self.poll() is None
 
     def injected(self) -> int:
         """Return how many calls were delayed or made to fail."""
@@ -328,7 +303,7 @@ class Faults:
         wants_leader = random.random() < 0.5
 
         def candidates() -> list[str]:
-            found = self._cluster.running()
+            found = self._cluster.alive()
             if members_only:
                 # A peer that is not a member, or is being removed, does not write.
                 found = [each for each in found if each in self._cluster.members and each != self._leaving]
@@ -343,7 +318,7 @@ class Faults:
         candidates = self._leader_or_any(random)
         killed: list[str] = []
         while not killed:
-            running = self._cluster.running()
+            running = self._cluster.alive()
             count = {"kill": 1, "kill of a minority": (len(self._cluster.members) - 1) // 2}.get(
                 fault.kind, len(running)
             )
@@ -365,13 +340,13 @@ class Faults:
 
     def _pause(self, fault: Fault, random: Random, end: float) -> None:
         with self._one(fault.kind, self._leader_or_any(random), random) as peer_id:
-            process = self._running_process(peer_id).process
+            process = self._running_process(peer_id)
             process.send_signal(signal.SIGSTOP)
             while not is_stopped(process.pid):
                 self._check_patience(f"{peer_id} to be paused")
                 if process.poll() is not None:
                     # Another fault has killed the peer at the same moment.
-                    process = self._running_process(peer_id).process
+                    process = self._running_process(peer_id)
                     process.send_signal(signal.SIGSTOP)
                 time.sleep(_PAUSE_S)
             self._say(f"paused {peer_id}")
@@ -380,15 +355,15 @@ class Faults:
             self._say(f"{peer_id} goes on")
 
     def _hang_client(self, fault: Fault, random: Random, end: float) -> None:
-        with self._one(fault.kind, lambda: self._clients.kinds, random) as kind:
-            self._clients.signal(kind, signal.SIGSTOP)
-            pid = self._clients.pid(kind)
-            wait_until(lambda: is_stopped(pid), self._patience_ends, "a client that hangs")
+        with self._one(fault.kind, lambda: list(self._clients.processes), random) as kind:
+            process = self._clients.processes[kind]
+            process.send_signal(signal.SIGSTOP)
+            wait_until(lambda: is_stopped(process.pid), self._patience_ends, "a client that hangs")
             self._say(f"clients of {kind} hang")
             _sleep_until(end)
-            self._clients.signal(kind, signal.SIGCONT)
+            process.send_signal(signal.SIGCONT)
 
-    def _running_process(self, peer_id: str) -> PeerProcess:
+    def _running_process(self, peer_id: str) -> Process:
         """Return the process of a peer. Wait for it if another fault has ended it."""
         while (process := self._cluster.process(peer_id)) is None:
             if time.monotonic() > self._patience_ends:
@@ -527,23 +502,15 @@ class Faults:
     def _has_ended(self, peer_id: str) -> bool:
         return self._cluster.process(peer_id) is None
 
-    @contextlib.contextmanager
-    def _traced(self, peer_id: str, options: Sequence[str]) -> Iterator[Tracer]:
+    def _traced(self, peer_id: str, options: Sequence[str]) -> Tracer:
         while True:
             process = self._running_process(peer_id)
-            output = self._cluster.directory / f"strace-{next(self._traces)}"
-            tracer = Tracer(process.process.pid, options, output)
             try:
-                tracer.__enter__()
-                break
+                return Tracer(process.pid, options, self._cluster.directory / f"strace-{next(self._traces)}")
             except ChaosError:
-                # The peer was killed just now.
+                # The peer has just been killed.
                 self._check_patience(f"{peer_id} to be traced")
                 time.sleep(_PAUSE_S)
-        try:
-            yield tracer
-        finally:
-            tracer.__exit__()
 
     def _full_disk(self, fault: Fault, random: Random, end: float) -> None:
         peer_id = fault.victim or ""
@@ -568,7 +535,7 @@ class Faults:
         if (process := self._cluster.process(peer_id)) is None:
             return None
         texts = ("disk is full", "disk is nearly full", "room again")
-        said = [line for line in process.said if any(text in line for text in texts)]
+        said = [line for line in process.log if any(text in line for text in texts)]
         return bool(said) and "room again" not in said[-1]
 
     def _missing_log(self, fault: Fault, random: Random, end: float) -> None:
@@ -645,7 +612,7 @@ class Faults:
         new = [peer_id for peer_id in members if peer_id not in removed] + added
         for peer_id in added:
             self._cluster.configure(peer_id, members)
-        self._cluster.begin(*added)
+            self._cluster.begin(peer_id)
         self._say(f"change of members: without {','.join(removed) or '-'}, with {','.join(added) or '-'}")
         self._update_members(new)
         self._cluster.members, self._leaving = new, None
@@ -688,7 +655,7 @@ class Faults:
     def _update_members(self, members: list[str]) -> None:
         peers = [(peer_id, self._network.url(peer_id)) for peer_id in members]
         request_id = new_request_id()
-        with ZmqRaftClient(self._cluster.urls, secret=SECRET) as client:
+        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
             while True:
                 self._check_patience("a change of the members")
                 try:

@@ -12,8 +12,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Protocol
 
-from support.command import PROXIED, free_ports
+from support.command import free_ports
 from support.namespaces import Way
+from support.process import PROXIED
 from support.tcp_proxy import Link, Links
 
 __all__ = ["CLIENTS", "Cut", "Network", "ProxyNetwork"]

@@ -132,16 +132,16 @@ class Run:
             members,
             spares,
             {victim: clock_environment(clock.file) for victim, clock in clocks.items()},
-            stack,
             index_file_capacity=Random(f"{seed} files").choice((64, 256) if disks else (64, 256, 1024)),
         )
-        stack.callback(self._cluster.close)
+        stack.enter_context(self._cluster)
+        stack.callback(self._cluster.seal)
         self._cluster.begin(*members)
         try:
             wait_until(self._cluster.leader, time.monotonic() + _START_S, "a leader")
         except ChaosTimeoutError as error:
             raise _InvalidError(f"0 updates/s before the first fault: {error}") from None
-        self._clients = Clients(directory, self._network, self._cluster, seed, stack)
+        self._clients = Clients(self._network, self._cluster, seed)
         self._all = Faults(self._cluster, self._clients, self._network, disks, clocks, self._say)
         self._say(f"{self.report.size} peers, {len(self._faults)} faults")
         for fault in self._faults:
@@ -149,7 +149,7 @@ class Run:
 
     def _mount(self, victim: str) -> Path:
         """Mount a disk as the data directory of a peer. Keep a copy of its content if the run fails."""
-        path = self._directory / f"peer-{victim}" / "data" / victim
+        path = self._directory / "data" / victim
         disk = self._stack.enter_context(mounted(path, size_mib=DISK_MIB))
 
         def keep() -> None:
@@ -195,7 +195,7 @@ class Run:
             for thread in threads:
                 thread.start()
             while not self._failed.is_set() and any(thread.is_alive() for thread in threads):
-                self._cluster.running()
+                self._cluster.alive()
                 self._clients.check()
                 time.sleep(0.05)
             if self._errors:
@@ -223,7 +223,7 @@ class Run:
         began = time.monotonic()
         self._say("all faults are over")
         self._cluster.begin(*self._cluster.members)
-        with ZmqRaftClient(self._cluster.urls, secret=SECRET) as client:
+        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
             operation = Operation("operator", new_request_id(), (), time.monotonic())
             self._own.append(operation)
             index = client.request_update(operation.request_id, b"healed", timeout=began + _HEAL_S - time.monotonic())

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.cluster import program_environment
 from chaos.run import VIOLATION, Report
-from support.command import WAIT_TIMEOUT_S, command_lines, started_program
+from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
 from support.namespaces import missing_for_network
+from support.process import Process
 
 CODE = "import sys; from chaos.command import main; sys.exit(main())"
 #: Ends a run just after its second client has started, before the run knows about it, and again during the cleanup.
@@ -46,7 +46,7 @@ def processes_of(directory: Path) -> list[str]:
 @pytest.mark.parametrize("form", [[], ["--proxies"]], ids=["namespaces", "proxies"])
 def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number: signal.Signals) -> None:
     command = [sys.executable, "-c", CODE, "--runs", "3", "--seconds", "30", "--directory", str(tmp_path), *form]
-    with started_program(command, environment=program_environment()) as process:
+    with Process(*command) as process:
         # Wait for the peers and clients of two runs.
         wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
         assert sum("kv run" in each for each in processes_of(tmp_path)) >= 6
@@ -59,7 +59,7 @@ def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number
 
 def test_a_run_that_is_asked_to_end_while_it_starts_a_process(tmp_path: Path) -> None:
     arguments = ["--seed", "1", "--seconds", "30", "--directory", str(tmp_path), "--proxies"]
-    with started_program([sys.executable, "-c", INTERRUPTED, *arguments], environment=program_environment()) as process:
+    with Process(sys.executable, "-c", INTERRUPTED, *arguments) as process:
         assert process.wait(WAIT_TIMEOUT_S) != 0
     wait_for(lambda: not processes_of(tmp_path), "the end of all")
     assert Report.read(tmp_path).outcome == VIOLATION

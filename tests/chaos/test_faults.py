@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from chaos.faults import Tracer, missing_for
-from support.command import WAIT_TIMEOUT_S, started_program
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
+from support.process import Process
 
 SYNCING = """
 import os, sys, threading
@@ -33,7 +34,7 @@ def test_a_process_is_free_after_slow_syncs(tmp_path: Path, is_killed: bool) -> 
     file, output = tmp_path / "file-0", tmp_path / "strace"
     options = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=50ms"]
     for _ in range(10):
-        with started_program([sys.executable, "-c", SYNCING, str(tmp_path / "file")]) as process:
+        with Process(sys.executable, "-c", SYNCING, tmp_path / "file") as process:
             wait_for(lambda: file.exists() and file.stat().st_size > 1, "a sync")
             with Tracer(process.pid, options, output) as tracer:
                 wait_for(tracer.injected, "a slow sync")

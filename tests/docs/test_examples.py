@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import zmqraft
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import free_ports
 from support.local_cluster import cluster_settings, wait_for
+from support.process import PYTHON, run_process
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import Settings
 
@@ -42,15 +39,7 @@ def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[s
         source = source.replace(port, other)
     program = directory / name
     program.write_text(source, encoding="utf-8")
-    result = subprocess.run(
-        [sys.executable, "-W", "error", program, *arguments],
-        capture_output=True,
-        text=True,
-        timeout=WAIT_TIMEOUT_S,
-        cwd=directory,
-        env={**os.environ, "PYTHONPATH": str(Path(zmqraft.__file__).parents[1])},
-        check=False,
-    )
+    result = run_process(*PYTHON, program, *arguments, cwd=directory)
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout.splitlines()
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-import zmqraft
 from support.command import free_ports
+from support.process import run_process
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDE = "".join((ROOT / f"docs/{name}.md").read_text(encoding="utf-8") for name in ("objects", "troubleshooting"))
@@ -34,12 +32,5 @@ def test_programs(source: str, output: str, tmp_path: Path) -> None:
         # An installed zmqraft has already told pytest about the plugin, and pytest refuses to load it twice.
         command = [sys.executable, "-m", "pytest", "-qq", "-p", "no:zmqraft", "-p", "zmqraft.pytest_plugin", path]
         output = ".  [100%]\n"
-    result = subprocess.run(
-        command,
-        capture_output=True,
-        text=True,
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(Path(zmqraft.__file__).parents[1])},
-        check=False,
-    )
+    result = run_process(*command, cwd=tmp_path)
     assert (re.sub("  +", "  ", result.stdout), result.stderr) == (output, "")

@@ -7,15 +7,14 @@ import os
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-import zmqraft
-from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from support.command import free_ports, run_command
+from support.process import Process, run_checked
 
 ROOT = Path(__file__).parents[2]
 
@@ -34,11 +33,7 @@ class Pages:
         command = bin_directory / "zmqraft"
         command.write_text(f'#!/bin/sh\nexec {sys.executable} -W error -m zmqraft "$@"\n')
         command.chmod(0o755)
-        self._environment = {
-            **os.environ,
-            "PATH": f"{bin_directory}:{os.environ['PATH']}",
-            "PYTHONPATH": str(Path(zmqraft.__file__).parents[1]),
-        }
+        self._options = {"cwd": directory, "env": {"PATH": f"{bin_directory}:{os.environ['PATH']}"}}
 
     def read(self, name: str) -> str:
         """Return the text of a page, with free ports and with paths in the directory of this test."""
@@ -55,43 +50,14 @@ class Pages:
             done = run_command(*shlex.split(command)[1:], input=input.encode())
             assert done.returncode == 0, done
             return done.stdout.decode()
-        result = subprocess.run(
-            ["sh", "-c", command],
-            input=input,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_TIMEOUT_S,
-            cwd=self.directory,
-            env=self._environment,
-            check=False,
-        )
-        assert result.returncode == 0, f"{command}: {result.stderr}"
-        return result.stdout
+        return run_checked("sh", "-c", command, input=input, **self._options)
 
-    def start(self, command: str) -> subprocess.Popen[str]:
+    def start(self, command: str) -> Process:
         """Start a command that runs until the end of the test."""
-        process = subprocess.Popen(
-            ["sh", "-c", f"exec {command}"],
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=self.directory,
-            env=self._environment,
-        )
-        self._processes.callback(end, process)
-        return process
+        return self._processes.enter_context(Process("sh", "-c", f"exec {command}", **self._options))
 
     def close(self) -> None:
         self._processes.close()
-
-
-def end(process: subprocess.Popen[str]) -> None:
-    with process:
-        process.kill()
-
-
-def next_line(process: subprocess.Popen[str]) -> str:
-    assert process.stdout is not None
-    return process.stdout.readline().rstrip("\n")
 
 
 def blocks(text: str, language: str) -> list[str]:
@@ -113,9 +79,9 @@ def pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pages]:
         opened.close()
 
 
-def count(process: subprocess.Popen[str], peer_id: str) -> int:
+def count(process: Process, peer_id: str) -> int:
     """Return the next number that the README's counter prints."""
-    printed_id, number = next_line(process).split()
+    printed_id, number = process.readline().split()
     assert printed_id == peer_id
     return int(number)
 
@@ -127,7 +93,7 @@ def test_the_first_program(pages: Pages) -> None:
     for first in (1, 3):
         process = pages.start(f"{sys.executable} -W error counter.py a")
         assert [count(process, "a") for _ in range(2)] == [first, first + 1]
-        end(process)
+        process.close()
 
     # Do the same as if on three machines.
     shutil.rmtree(pages.directory / "data")
@@ -135,7 +101,7 @@ def test_the_first_program(pages: Pages) -> None:
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
     highest = max(count(processes[peer_id], peer_id) for peer_id in "abc" for _ in range(2))
     assert highest >= 4
-    end(processes.pop("a"))
+    processes.pop("a").close()
     for peer_id, process in processes.items():
         while count(process, peer_id) <= highest:
             pass
@@ -156,12 +122,12 @@ def test_running_a_cluster(pages: Pages) -> None:
     run_a = line("zmqraft run -c cluster.yaml a")
     peers = {peer_id: pages.start(run_a[:-1] + peer_id) for peer_id in "abc"}
     for peer in peers.values():
-        assert next_line(peer).startswith("tcp://")
+        assert peer.readline().startswith("tcp://")
     numbers = [str(number) for number in range(1, 1001)]
     assert len(pages.run(line("seq")).splitlines()) == 1000
     assert pages.run(line("zmqraft read")).splitlines() == numbers
     subscriber = pages.start(line("zmqraft subscribe"))
-    assert [next_line(subscriber) for _ in numbers] == numbers
+    assert [subscriber.readline() for _ in numbers] == numbers
     assert pages.run(line("zmqraft info")).count("leader") == 1
     # On a busy machine, it may find something, and ends with 1.
     assert " leads" in pages.run(f"{{ {line('zmqraft doctor')}; }} || [ $? = 1 ]")
@@ -172,7 +138,7 @@ def test_running_a_cluster(pages: Pages) -> None:
         source.write_text(program)
         pages.run(f"{sys.executable} -W error program.py 2>&1")
 
-    assert next_line(pages.start(line("zmqraft run -c cluster.yaml -b"))).startswith("tcp://")
+    assert pages.start(line("zmqraft run -c cluster.yaml -b")).readline().startswith("tcp://")
     pages.run(line("zmqraft config -c cluster.yaml -a"))
     pages.run(line("zmqraft config -c cluster.yaml -d"))
     members = pages.run(next(command for command in documented if command == "zmqraft config -c cluster.yaml"))
@@ -187,7 +153,7 @@ def test_running_a_cluster(pages: Pages) -> None:
     pages.run(line("zmqraft skip"))
     for peer_id in "ab":
         pages.run(line(f"zmqraft recover -c cluster.yaml {peer_id}"), input="y\n")
-    assert next_line(pages.start(run_a[:-1] + "b")).startswith("tcp://")
+    assert pages.start(run_a[:-1] + "b").readline().startswith("tcp://")
     assert pages.run("zmqraft update -c cluster.yaml more")
     assert set(documented) == pages.commands
 
@@ -207,8 +173,8 @@ def test_the_key_value_store(pages: Pages) -> None:
     (pages.directory / "cluster.yaml").write_text(blocks(pages.read("docs/operations.md"), "yaml")[0])
     run, put, get, watch = commands(pages.read("docs/objects.md"))
     for peer_id in "abc":
-        assert next_line(pages.start(run[:-1] + peer_id)).startswith("tcp://")
+        assert pages.start(run[:-1] + peer_id).readline().startswith("tcp://")
     revision = pages.run(put).strip()
     assert pages.run(get) == "10.0.0.7\n"
-    change = next_line(pages.start(watch))
+    change = pages.start(watch).readline()
     assert change.split()[:2] == [revision, "services/api"]

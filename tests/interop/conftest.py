@@ -6,6 +6,7 @@ The first run installs it into a directory in pytest's cache, or into the one th
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -31,10 +32,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.write_line(f"tests/interop is deselected: {missing}, which zmq-raft for Node.js needs")
 
 
-@pytest.fixture(scope="session")
-def modules(pytestconfig: pytest.Config) -> Path:
-    """The node_modules directory with zmq-raft."""
-    if named := os.environ.get("ZMQRAFT_INTEROP_MODULES"):
-        return install_modules(Path(named))
-    assert pytestconfig.cache is not None
-    return install_modules(pytestconfig.cache.mkdir("zmq-raft"))
+@pytest.fixture(scope="session", autouse=True)
+def _zmq_raft(pytestconfig: pytest.Config) -> Iterator[None]:
+    """Install zmq-raft, and let Node.js find it."""
+    directory = os.environ.get("ZMQRAFT_INTEROP_MODULES") or pytestconfig.cache.mkdir("zmq-raft")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("NODE_PATH", str(install_modules(Path(directory))))
+        yield

@@ -10,6 +10,7 @@ import pytest
 
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient
+from support.process_cluster import SECRET
 from zmqraft import RequestExpiredError, new_request_id
 from zmqraft.api import SnapshotContext
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
@@ -25,42 +26,36 @@ Client = ZmqRaftClient | NodeClient
 class Served:
     """A cluster of one kind, and a client of the other kind."""
 
-    def __init__(self, cluster: MixedCluster, client: Client, modules: Path) -> None:
+    def __init__(self, cluster: MixedCluster, client: Client) -> None:
         self.cluster = cluster
         self.client = client
-        self.modules = modules
 
     @contextlib.contextmanager
     def peer_client(self, peer_id: str) -> Iterator[ZmqRaftPeerClient | NodeClient]:
         """Yield a client of one peer, of the same kind as the other client."""
-        url = self.cluster.places[peer_id].url
+        url = self.cluster.urls[peer_id]
         if isinstance(self.client, NodeClient):
-            with NodeClient(self.modules, [url], secret=self.cluster.secret, kind="subscriber") as client:
+            with NodeClient([url], kind="subscriber") as client:
                 yield client
         else:
-            with ZmqRaftPeerClient(url, secret=self.cluster.secret, timeout=60) as peer_client:
+            with ZmqRaftPeerClient(url, secret=SECRET, timeout=60) as peer_client:
                 yield peer_client
 
 
 @contextlib.contextmanager
-def serving(cluster: MixedCluster, kind: str, modules: Path) -> Iterator[Served]:
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(cluster)
-        client: Client
-        if kind == NODE:
-            client = stack.enter_context(NodeClient(modules, cluster.urls, secret=cluster.secret))
-        else:
-            client = stack.enter_context(cluster.client())
-        yield Served(cluster, client, modules)
+def serving(cluster: MixedCluster, kind: str) -> Iterator[Served]:
+    with cluster:
+        client = cluster.enter_context(NodeClient(cluster.endpoints)) if kind == NODE else cluster.client()
+        yield Served(cluster, client)
         cluster.stop()
 
 
 @pytest.fixture(params=CROSSED, ids=["node client, python peers", "python client, node peers"], scope="module")
-def served(request: pytest.FixtureRequest, modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def served(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     """Three peers of one kind, and a client of the other kind."""
     peers, client = request.param
     directory = tmp_path_factory.mktemp("served")
-    with serving(MixedCluster(directory, modules, 3 * peers), client, modules) as served:
+    with serving(MixedCluster(directory, 3 * peers), client) as served:
         yield served
 
 
@@ -68,8 +63,8 @@ def test_config(served: Served) -> None:
     info = served.client.request_config()
     assert info.leader_id == served.cluster.leader_id()
     assert info.is_leader
-    assert sorted(info.peers) == [(place.id, place.url) for place in served.cluster.places.values()]
-    for peer_id in served.cluster.places:
+    assert sorted(info.peers) == list(served.cluster.urls.items())
+    for peer_id in served.cluster.ids:
         with served.peer_client(peer_id) as client:
             one = client.request_config()
         assert (one.is_leader, one.leader_id) == (peer_id == info.leader_id, info.leader_id)
@@ -83,7 +78,7 @@ def test_log_info(served: Served) -> None:
     assert leader == infos[str(leader.leader_id)]
     assert (leader.first_index, leader.last_applied, leader.commit_index, leader.last_index) == (1, index, index, index)
     # All ids are remembered. But our log begins with a checkpoint, which has none.
-    assert (leader.snapshot_size, leader.prune_index) == (0, int(served.cluster.places["1"].kind == PYTHON))
+    assert (leader.snapshot_size, leader.prune_index) == (0, int(served.cluster.kinds["1"] == PYTHON))
     for peer_id, expected in infos.items():
         with served.peer_client(peer_id) as client:
             assert client.request_log_info() == expected
@@ -166,15 +161,15 @@ def test_entries_by_the_stream(served: Served) -> None:
 
 
 def test_broadcast_url(served: Served) -> None:
-    for place in served.cluster.places.values():
-        with served.peer_client(place.id) as client:
-            assert client.request_broadcast_url() == place.pub
+    for peer_id, pub in served.cluster.pubs.items():
+        with served.peer_client(peer_id) as client:
+            assert client.request_broadcast_url() == pub
 
 
 @pytest.mark.parametrize("kinds", [NODE, PYTHON])
-def test_linearizable_reads_are_never_had_in_another_way(modules: Path, tmp_path: Path, kinds: str) -> None:
+def test_linearizable_reads_are_never_had_in_another_way(tmp_path: Path, kinds: str) -> None:
     """A leader of zmq-raft cannot confirm that it still leads, and ours can."""
-    with MixedCluster(tmp_path, modules, kinds) as cluster, cluster.client() as client:
+    with MixedCluster(tmp_path, kinds) as cluster, cluster.client() as client:
         index = client.request_update(None, b"data")
         for _ in range(2):
             if kinds == PYTHON:
@@ -215,14 +210,13 @@ def write_compacted_log(data: Path) -> list[LogEntry]:
 
 
 @pytest.mark.parametrize(("peers", "client"), CROSSED)
-def test_a_snapshot_in_chunks_then_entries(modules: Path, tmp_path: Path, peers: str, client: str) -> None:
-    cluster = MixedCluster(tmp_path, modules, peers, start=False)
+def test_a_snapshot_in_chunks_then_entries(tmp_path: Path, peers: str, client: str) -> None:
+    cluster = MixedCluster(tmp_path, peers)
     entries = write_compacted_log(cluster.data("1"))
     state_path = cluster.data("1") / "raft.pers"
-    with contextlib.closing(RaftPersistence.open(state_path, peer_id="1", cluster=cluster.secret.encode())) as state:
+    with contextlib.closing(RaftPersistence.open(state_path, peer_id="1", cluster=SECRET.encode())) as state:
         state.update_vote(1, None)
-    cluster.start("1")
-    with serving(cluster, client, modules) as served:
+    with serving(cluster, client) as served:
         # Another update also commits the existing entries.
         last = served.client.request_update(None, b"the last")
         items = list(served.client.request_entries(0))

@@ -17,9 +17,9 @@ import msgpack
 import pytest
 
 from support.local_cluster import wait_for
-from support.mixed_cluster import read_log
-from support.node import NodeProgram
+from support.node import NodeProcess
 from support.node_clients import entry_of
+from support.process_cluster import read_log
 from zmqraft import new_request_id
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import CorruptionError
@@ -36,10 +36,10 @@ TERMS = [1, 2**31 - 1, 2**31, 2**31 + 5, 2**32 + 1, 2**45, 2**53 - 1]
 
 
 @pytest.fixture(scope="module")
-def node(modules: Path) -> Iterator[NodeProgram]:
-    with NodeProgram(modules, "data.js") as program:
+def node() -> Iterator[NodeProcess]:
+    with NodeProcess("data.js") as program:
         yield program
-        program.close()
+        assert program.stop() == 0, program
 
 
 @contextlib.contextmanager
@@ -50,7 +50,7 @@ def python_log(data: Path) -> Iterator[FileLog]:
 
 
 @contextlib.contextmanager
-def node_log(node: NodeProgram, data: Path) -> Iterator[dict[str, Any]]:
+def node_log(node: NodeProcess, data: Path) -> Iterator[dict[str, Any]]:
     data.mkdir(exist_ok=True)
     described = node.call("openLog", directory=str(data), options={"indexFileCapacity": CAPACITY})
     try:
@@ -62,7 +62,7 @@ def node_log(node: NodeProgram, data: Path) -> Iterator[dict[str, Any]]:
 class Either:
     """A log that either side opens for each operation, with the expected entries."""
 
-    def __init__(self, node: NodeProgram, data: Path) -> None:
+    def __init__(self, node: NodeProcess, data: Path) -> None:
         self.node = node
         self.data = data
         data.mkdir(exist_ok=True)
@@ -128,7 +128,7 @@ class Either:
 
 
 def check_both_read(
-    node: NodeProgram,
+    node: NodeProcess,
     data: Path,
     entries: Sequence[LogEntry],
     snapshot: tuple[int, int, bytes],
@@ -177,7 +177,7 @@ def node_first(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
 
-def test_random_turns(node: NodeProgram, tmp_path: Path, seed: int) -> None:
+def test_random_turns(node: NodeProcess, tmp_path: Path, seed: int) -> None:
     """Each side continues where the other one stopped, replaces its entries, and compacts or replaces its log."""
     random = Random(seed)
     for number in range(4):
@@ -205,7 +205,7 @@ def test_random_turns(node: NodeProgram, tmp_path: Path, seed: int) -> None:
                 log.check()
 
 
-def test_entries_of_every_type_and_terms_beyond_32_bits(node: NodeProgram, tmp_path: Path, node_first: bool) -> None:
+def test_entries_of_every_type_and_terms_beyond_32_bits(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
     log = Either(node, tmp_path)
     by_node = node_first
     for term in TERMS:
@@ -225,7 +225,7 @@ def test_entries_of_every_type_and_terms_beyond_32_bits(node: NodeProgram, tmp_p
 
 
 def test_a_damaged_entry_of_ours_is_found_after_zmq_raft_has_written_to_the_file(
-    node: NodeProgram, tmp_path: Path
+    node: NodeProcess, tmp_path: Path
 ) -> None:
     """Entries that zmq-raft has written have no checksum, but ours keep theirs."""
     log = Either(node, tmp_path)
@@ -242,7 +242,7 @@ def test_a_damaged_entry_of_ours_is_found_after_zmq_raft_has_written_to_the_file
     assert caught.value.index == 2
 
 
-def test_replaced_by_as_many_bytes(node: NodeProgram, tmp_path: Path) -> None:
+def test_replaced_by_as_many_bytes(node: NodeProcess, tmp_path: Path) -> None:
     """zmq-raft replaces the last entries of our file by the same number of entries of the same length.
 
     That cannot be distinguished from damage.
@@ -259,7 +259,7 @@ def test_replaced_by_as_many_bytes(node: NodeProgram, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_recorded_directories_are_read_the_same(node: NodeProgram, tmp_path: Path, name: str) -> None:
+def test_recorded_directories_are_read_the_same(node: NodeProcess, tmp_path: Path, name: str) -> None:
     data = tmp_path / name
     shutil.copytree(COMPAT / name, data)
     expected = EXPECTED[name]
@@ -285,7 +285,7 @@ MORE_PEERS = [*PEERS, ("3", "tcp://127.0.0.1:8247")]
 
 
 @contextlib.contextmanager
-def node_state(node: NodeProgram, file: Path) -> Iterator[dict[str, Any]]:
+def node_state(node: NodeProcess, file: Path) -> Iterator[dict[str, Any]]:
     described = node.call("openState", file=str(file), peers=[{"id": id, "url": url} for id, url in PEERS])
     try:
         yield described
@@ -305,7 +305,7 @@ def plain_peers(value: Any) -> Any:
 
 
 def check_state(
-    node: NodeProgram, file: Path, term: int, vote: str | None, peers: Any, request_id: bytes | None, index: int | None
+    node: NodeProcess, file: Path, term: int, vote: str | None, peers: Any, request_id: bytes | None, index: int | None
 ) -> None:
     key = None if request_id is None else request_id_to_base64(request_id)
     with node_state(node, file) as described:
@@ -320,7 +320,7 @@ def check_state(
         assert (state.peers_update_request, state.peers_index) == (request_id, index)
 
 
-def test_state_files_written_in_turns(node: NodeProgram, tmp_path: Path, node_first: bool) -> None:
+def test_state_files_written_in_turns(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
     file = tmp_path / "raft.pers"
     by_node = node_first
     peers: Any = PEERS
@@ -351,7 +351,7 @@ def test_state_files_written_in_turns(node: NodeProgram, tmp_path: Path, node_fi
 
 
 @pytest.mark.parametrize("name", ["raft.pers", "raft-torn.pers"])
-def test_recorded_state_files_are_read_the_same(node: NodeProgram, tmp_path: Path, name: str) -> None:
+def test_recorded_state_files_are_read_the_same(node: NodeProcess, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     shutil.copy(COMPAT / name, file)
     expected = EXPECTED[name]

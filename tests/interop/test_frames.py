@@ -17,7 +17,7 @@ from typing import Any
 
 import msgpack
 
-from support.node import LONG, NodeProgram
+from support.node import LONG, NodeProcess
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import ABSENT, FramesProtocol, Protocols
 from zmqraft.testing.entries import random_entry
@@ -236,14 +236,14 @@ def rounded(value: Any) -> Any:
     return float(value) if type(value) in (int, float) else value
 
 
-def test_both_decode_the_same(modules: Path, seed: int) -> None:
+def test_both_decode_the_same(seed: int) -> None:
     random = Random(seed)
     messages = list(recorded())
     source = generated(random)
     messages += [next(source) for _ in range(COUNT - len(messages))]
     counts: Counter[str] = Counter()
     unexplained = []
-    with NodeProgram(modules, "frames.js") as node:
+    with NodeProcess("frames.js") as node:
         for start in range(0, len(messages), BATCH):
             batch = messages[start : start + BATCH]
             sent = [[name, way, [base64.b64encode(frame).decode() for frame in frames]] for name, way, frames in batch]
@@ -253,7 +253,7 @@ def test_both_decode_the_same(modules: Path, seed: int) -> None:
                 counts[verdict] += 1
                 if verdict == "unexplained":
                     unexplained.append((message, ours, theirs))
-        node.close()
+        assert node.stop() == 0, node
     assert not unexplained, (counts, unexplained[:5])
     # Some messages must be valid, and some must not.
     assert counts["same values"] > COUNT / 4

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.command import run_command
 from support.local_cluster import wait_for
-from support.mixed_cluster import NODE, PYTHON, MixedCluster, read_log
-from support.node import NodeProgram
-from support.node_clients import NodeClient
-from support.writers import Writers, check_logs, wait_all
+from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
+from support.node import NodeProcess
+from support.process_cluster import SECRET
+from support.writers import Writers, wait_all
 from zmqraft.api import SnapshotContext
-from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.server import FileLog
 from zmqraft.storage import SnapshotFile
 
@@ -24,75 +23,54 @@ BOTH = [PYTHON, NODE]
 SNAPSHOT = b"".join(number.to_bytes(4, "big") for number in range(75_000))
 
 
-def other(kind: str) -> str:
-    return NODE if kind == PYTHON else PYTHON
-
-
-@contextlib.contextmanager
-def client_of(kind: str, modules: Path, cluster: MixedCluster) -> Iterator[ZmqRaftClient | NodeClient]:
-    if kind == NODE:
-        with NodeClient(modules, cluster.urls, secret=cluster.secret) as client:
-            yield client
-    else:
-        with cluster.client() as client:
-            yield client
-
-
-def test_a_whole_cluster_is_replaced_and_back_under_load(modules: Path, tmp_path: Path) -> None:
+def test_a_whole_cluster_is_replaced_and_back_under_load(tmp_path: Path) -> None:
     """Under load, peers of zmqraft replace those of zmq-raft one by one, and the other way round.
 
     The clients of both sides take turns in requesting the changes.
     """
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 3 * NODE))
-        clients = [stack.enter_context(client_of(kind, modules, cluster)) for kind in BOTH]
-        writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
+    with MixedCluster(tmp_path, 3 * NODE) as cluster:
+        writers = Writers(cluster)
         members = ["1", "2", "3"]
         for change, kind in enumerate(3 * PYTHON + 3 * NODE):
             under_way = writers.start(300)
             newcomer = cluster.add(kind, members)
             removed = members.pop(0)
             members.append(newcomer)
-            clients[change % 2].request_config_update(None, cluster.peers(members))
+            writers.clients[1 + change % 2].request_config_update(None, cluster.peers(members))
             wait_all(under_way)
             # Clients must learn the new members before the old ones are gone.
-            writers.refresh()
-            for client in clients:
+            for client in writers.clients:
                 assert sorted(client.request_config().peers) == sorted(cluster.peers(members))
             cluster.stop(removed)
-        last = cluster.wait_caught_up()
-        cluster.stop()
-        assert {cluster.places[each].kind for each in members} == {NODE}
-        logs = {"1": read_log(cluster.data(members[0])), **{each: read_log(cluster.data(each)) for each in members[1:]}}
-        check_logs(logs, last, writers.acknowledged)
+        assert {cluster.kinds[each] for each in cluster.running} == {NODE}
+        cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
-def test_the_doctor_knows_why_zmq_raft_cannot_join_a_cluster_with_consumers(modules: Path, tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, modules, 3 * PYTHON) as cluster, cluster.client() as client:
-        with ZmqRaftSubscriber(cluster.urls, secret=cluster.secret, consumer="billing"):
+def test_the_doctor_knows_why_zmq_raft_cannot_join_a_cluster_with_consumers(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, 3 * PYTHON) as cluster, cluster.client() as client:
+        with ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")
         with pytest.raises(AssertionError, match="argument parsing error"):
             cluster.add(NODE, ["1", "2", "3"])
         client.request_config_update(None, cluster.peers(["1", "2", "3", "4"]))
-        advice = run_command("doctor", "-u", cluster.urls[0], "-k", cluster.secret)
+        advice = run_command("doctor", "-u", cluster.endpoints[0], "-k", SECRET)
     assert (
         "If 4 runs zmq-raft, it cannot start, because the cluster has the consumer billing." in advice.stdout.decode()
     )
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_a_peer_far_behind_gets_a_snapshot(modules: Path, tmp_path: Path, kind: str) -> None:
+def test_a_peer_far_behind_gets_a_snapshot(tmp_path: Path, kind: str) -> None:
     """Two peers of one kind have compacted their logs while the third, of the other kind, was down."""
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 2 * kind + other(kind)))
+    with MixedCluster(tmp_path, 2 * kind + other_kind(kind)) as cluster:
         cluster.wait_caught_up()
         cluster.stop("3")
-        writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
+        writers = Writers(cluster)
         writers.write(200)
         index = cluster.wait_caught_up()
         cluster.stop()
         for peer_id in ("1", "2"):
-            compact(cluster, peer_id, index - 10, modules)
+            compact(cluster, peer_id, index - 10)
         cluster.start("1", "2", "3")
         writers.write(200)
         last = cluster.wait_caught_up()
@@ -106,7 +84,7 @@ def test_a_peer_far_behind_gets_a_snapshot(modules: Path, tmp_path: Path, kind: 
 
         # It can also lead with what it has received.
         cluster.start("1", "2", "3")
-        cluster.make_lead(["3"])
+        cluster.elect(["3"])
         writers.write(50)
         last = cluster.wait_caught_up()
         cluster.stop()
@@ -118,10 +96,10 @@ def test_a_peer_far_behind_gets_a_snapshot(modules: Path, tmp_path: Path, kind: 
         assert len(recent) >= 250
 
 
-def compact(cluster: MixedCluster, peer_id: str, index: int, modules: Path) -> None:
+def compact(cluster: MixedCluster, peer_id: str, index: int) -> None:
     """Replace the entries of a stopped peer by a snapshot of several chunks, with the tools of its own kind."""
     data = cluster.data(peer_id)
-    if cluster.places[peer_id].kind == PYTHON:
+    if cluster.kinds[peer_id] == PYTHON:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
             context = SnapshotContext(cluster.peers(["1", "2", "3"]), 0, log.packed_requests(index))
             snapshot = log.begin_snapshot(index, context)([SNAPSHOT])
@@ -129,7 +107,7 @@ def compact(cluster: MixedCluster, peer_id: str, index: int, modules: Path) -> N
             log.compact(snapshot)
     else:
         content = base64.b64encode(SNAPSHOT).decode()
-        with NodeProgram(modules, "data.js") as node:
+        with NodeProcess("data.js") as node:
             node.call("openLog", directory=str(data), options={})
             node.call("install", index=index, term=0, data=content, compaction=True)
             node.call("closeLog")

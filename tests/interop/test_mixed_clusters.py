@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node import LONG, NodeProgram
-from support.writers import Writers, check_logs, wait_all
+from support.node import LONG, NodeProcess
+from support.process_cluster import SECRET
+from support.writers import Writers, wait_all
 from zmqraft import new_request_id
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.server import FileLog, RaftPersistence
@@ -24,111 +25,89 @@ if LONG:
 
 
 @pytest.mark.parametrize(("kinds", "leading"), COMBINATIONS)
-def test_leaders_are_killed(modules: Path, tmp_path: Path, kinds: str, leading: str) -> None:
+def test_leaders_are_killed(tmp_path: Path, kinds: str, leading: str) -> None:
     """Kill a leader of this kind twice, while updates are in flight. It returns with an outdated log."""
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, kinds))
-        writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
+    with MixedCluster(tmp_path, kinds) as cluster:
+        writers = Writers(cluster)
         for _ in range(KILLS):
-            leader = cluster.make_lead(cluster.of_kind(leading))
+            leader = cluster.elect(cluster.of_kind(leading))
             writers.write(UPDATES // KILLS // 2)
             # A slow disk can make a leader step down, so choose it again before each kill.
-            leader = cluster.make_lead(cluster.of_kind(leading))
+            leader = cluster.elect(cluster.of_kind(leading))
             under_way = writers.start(UPDATES // KILLS // 2)
             cluster.kill(leader)
             wait_all(under_way)
             cluster.start(leader)
         assert len(writers.acknowledged) == UPDATES
-        last = cluster.wait_caught_up()
-        cluster.stop()
-        check_logs(cluster.logs(), last, writers.acknowledged)
+        cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
 @pytest.mark.parametrize("kind", [NODE, PYTHON])
-def test_programs_are_exchanged_over_the_same_data(modules: Path, tmp_path: Path, kind: str) -> None:
+def test_programs_are_exchanged_over_the_same_data(tmp_path: Path, kind: str) -> None:
     """Switch one peer after another to the other program, with its id, url and files, and then back."""
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 3 * kind, indexFileCapacity=256))
-        writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
-        for peer_id in [*cluster.places, *cluster.places]:
+    with MixedCluster(tmp_path, 3 * kind, indexFileCapacity=256) as cluster:
+        writers = Writers(cluster)
+        for peer_id in [*cluster.ids, *cluster.ids]:
             under_way = writers.start(300)
             cluster.change_kind(peer_id)
             wait_all(under_way)
             cluster.wait_caught_up()
         assert cluster.of_kind(kind) == ["1", "2", "3"]
-        last = cluster.wait_caught_up()
-        cluster.stop()
-        check_logs(cluster.logs(), last, writers.acknowledged)
+        cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
 @pytest.mark.parametrize("length", [1, 300])
 @pytest.mark.parametrize("kinds", ["PPN", "NNP"])
-def test_a_conflict_is_repaired(modules: Path, tmp_path: Path, kinds: str, length: int) -> None:
+def test_a_conflict_is_repaired(tmp_path: Path, kinds: str, length: int) -> None:
     """A peer has entries that never got a majority. A leader of the other kind replaces them."""
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, kinds, indexFileCapacity=64))
-        writers = stack.enter_context(Writers(modules, cluster.urls, cluster.secret))
+    with MixedCluster(tmp_path, kinds, indexFileCapacity=64) as cluster:
+        writers = Writers(cluster)
         writers.write(100)
         last = cluster.wait_caught_up()
         cluster.stop()
-        odd, *others = sorted(cluster.places, key=lambda peer_id: kinds.count(cluster.places[peer_id].kind))
-        term = FileTerms(modules, cluster).raise_others(others)
+        odd, *others = sorted(cluster.ids, key=lambda peer_id: kinds.count(cluster.kinds[peer_id]))
+        term = raise_terms(cluster, others)
         conflicting = [
             LogEntry(index, term - 5 + (index - last) * 4 // (length + 1), EntryType.STATE, new_request_id(), b"lost")
             for index in range(last + 1, last + 1 + length)
         ]
-        append(cluster, odd, conflicting, modules)
+        append(cluster, odd, conflicting)
         assert cluster.logs()[odd][last:] == conflicting
 
         cluster.start(*others)
         writers.write(50)
         cluster.start(odd)
         writers.write(50)
-        last = cluster.wait_caught_up()
-        cluster.stop()
-        logs = cluster.logs()
-        check_logs(logs, last, writers.acknowledged)
-        assert not {entry.request_id for entry in conflicting} & {entry.request_id for entry in logs[odd]}
+        cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
+        assert not {entry.request_id for entry in conflicting} & {entry.request_id for entry in cluster.entries(odd)}
 
 
-class FileTerms:
-    """The terms in the state files of a stopped cluster."""
-
-    def __init__(self, modules: Path, cluster: MixedCluster) -> None:
-        self._modules = modules
-        self._cluster = cluster
-
-    def raise_others(self, peer_ids: list[str]) -> int:
-        """Raise the terms of these peers above those of all entries, so that their new entries win.
-
-        Return the new term.
-        """
-        logs = self._cluster.logs()
-        term = max(entry.term for log in logs.values() for entry in log) + 10
-        for peer_id in peer_ids:
-            file = self._cluster.data(peer_id) / "raft.pers"
-            if self._cluster.places[peer_id].kind == PYTHON:
-                secret = self._cluster.secret.encode()
-                with contextlib.closing(RaftPersistence.open(file, peer_id=peer_id, cluster=secret)) as state:
-                    state.update_vote(term, None)
-            else:
-                with NodeProgram(self._modules, "data.js") as node:
-                    node.call("openState", file=str(file), peers=[])
-                    node.call("updateState", changes={"currentTerm": term, "votedFor": None})
-                    node.call("closeState")
-        return term
+def raise_terms(cluster: MixedCluster, ids: list[str]) -> int:
+    """Raise the terms of stopped peers above those of all entries, so that their new entries win. Return the term."""
+    term = max(entry.term for log in cluster.logs().values() for entry in log) + 10
+    for peer_id in ids:
+        file = cluster.data(peer_id) / "raft.pers"
+        if cluster.kinds[peer_id] == PYTHON:
+            with contextlib.closing(RaftPersistence.open(file, peer_id=peer_id, cluster=SECRET.encode())) as state:
+                state.update_vote(term, None)
+        else:
+            with NodeProcess("data.js") as node:
+                node.call("openState", file=str(file), peers=[])
+                node.call("updateState", changes={"currentTerm": term, "votedFor": None})
+                node.call("closeState")
+    return term
 
 
-def append(cluster: MixedCluster, peer_id: str, entries: list[LogEntry], modules: Path) -> None:
+def append(cluster: MixedCluster, peer_id: str, entries: list[LogEntry]) -> None:
     """Write entries to the log of a stopped peer, with the tools of its own kind."""
     data = cluster.data(peer_id)
-    if cluster.places[peer_id].kind == PYTHON:
+    if cluster.kinds[peer_id] == PYTHON:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
             log.append(EntryBatch.from_entries(entries))
             log.sync()
     else:
         frames = [base64.b64encode(entry.to_bytes()).decode() for entry in entries]
-        with NodeProgram(modules, "data.js") as node:
+        with NodeProcess("data.js") as node:
             node.call("openLog", directory=str(data), options={})
             node.call("append", entries=frames, index=entries[0].index)
             node.call("closeLog")

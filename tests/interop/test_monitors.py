@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from support.browser import CHROMIUM, open_page
-from support.command import free_ports, running_peer
-from support.node import NodeProgram
+from support.command import free_ports
+from support.node import NodeProcess
+from support.process import running_peer
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_either_monitor_shows_both_peers(tmp_path: Path, modules: Path) -> None:
+def test_either_monitor_shows_both_peers(tmp_path: Path) -> None:
     urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("ab", free_ports(2), strict=True)}
     ports = dict(zip("ab", free_ports(2), strict=True))
     configs = {}
@@ -26,7 +27,7 @@ def test_either_monitor_shows_both_peers(tmp_path: Path, modules: Path) -> None:
         }
         configs[peer_id] = tmp_path / f"{peer_id}.json"
         configs[peer_id].write_text(json.dumps({"raft": section}))
-    with running_peer(configs["a"], "a"), NodeProgram(modules, "peer.js", configs["b"], "b") as theirs:
+    with running_peer(configs["a"], "a"), NodeProcess("peer.js", configs["b"], "b") as theirs:
         theirs.wait_event("ready")
         with open_page(f"http://127.0.0.1:{ports['a']}", tmp_path / "ours") as page:
             page.wait_for(" leads", "2 of 2 peers answer", urls["b"])

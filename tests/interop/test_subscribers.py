@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeSubscriber
+from support.process_cluster import SECRET
 from zmqraft import new_request_id
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
 from zmqraft.protocol import LogEntry
@@ -42,12 +42,12 @@ class Subscriber:
 
 
 @contextlib.contextmanager
-def subscriber_of(kind: str, modules: Path, cluster: MixedCluster, last_index: int = 0) -> Iterator[Subscriber]:
+def subscriber_of(kind: str, cluster: MixedCluster, last_index: int = 0) -> Iterator[Subscriber]:
     make: Callable[[], ZmqRaftSubscriber | NodeSubscriber]
     if kind == NODE:
-        make = lambda: NodeSubscriber(modules, cluster.urls, secret=cluster.secret, last_index=last_index)  # noqa: E731
+        make = lambda: NodeSubscriber(cluster.endpoints, last_index=last_index)  # noqa: E731
     else:
-        make = lambda: ZmqRaftSubscriber(cluster.urls, secret=cluster.secret, last_index=last_index)  # noqa: E731
+        make = lambda: ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, last_index=last_index)  # noqa: E731
     with make() as inner:
         yield Subscriber(inner)
 
@@ -60,13 +60,12 @@ def update(client: ZmqRaftClient, count: int, text: str) -> dict[bytes, int]:
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
-def test_every_entry_once_through_leader_changes(modules: Path, tmp_path: Path, peers: str, kind: str) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 3 * peers))
-        client = stack.enter_context(cluster.client())
+def test_every_entry_once_through_leader_changes(tmp_path: Path, peers: str, kind: str) -> None:
+    with MixedCluster(tmp_path, 3 * peers) as cluster:
+        client = cluster.client()
         made = update(client, 300, "before anybody listens")
-        early = stack.enter_context(subscriber_of(kind, modules, cluster))
-        middle = stack.enter_context(subscriber_of(kind, modules, cluster, 100))
+        early = cluster.enter_context(subscriber_of(kind, cluster))
+        middle = cluster.enter_context(subscriber_of(kind, cluster, 100))
         early.wait_index(100)
         for loss in range(2):
             made |= update(client, 100, f"before loss {loss}")
@@ -92,18 +91,17 @@ def test_every_entry_once_through_leader_changes(modules: Path, tmp_path: Path, 
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
-def test_large_entries_and_a_gap_of_many(modules: Path, tmp_path: Path, peers: str, kind: str) -> None:
+def test_large_entries_and_a_gap_of_many(tmp_path: Path, peers: str, kind: str) -> None:
     """One broadcast carries far more than a reply to RequestEntries, and a late subscriber has to fetch all of it."""
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, peers))
-        client = stack.enter_context(cluster.client())
-        early = stack.enter_context(subscriber_of(kind, modules, cluster))
+    with MixedCluster(tmp_path, peers) as cluster:
+        client = cluster.client()
+        early = cluster.enter_context(subscriber_of(kind, cluster))
         for size in (10, 100_000, 500):
             list(client.request_updates((bytes([size % 256]) * size for _ in range(100)), 64))
         last = client.request_update(None, b"the last")
         log = list(client.request_entries(0))
         assert early.wait_index(last) == log
-        with subscriber_of(kind, modules, cluster, last - 150) as late:
+        with subscriber_of(kind, cluster, last - 150) as late:
             assert late.wait_index(last) == log[-150:]
             last = client.request_update(None, b"one more")
             assert late.wait_index(last)[-1].index == last
@@ -111,27 +109,25 @@ def test_large_entries_and_a_gap_of_many(modules: Path, tmp_path: Path, peers: s
         cluster.stop()
 
 
-def test_zmq_raft_peer_sub_of_our_leader(modules: Path, tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 3 * PYTHON))
-        client = stack.enter_context(cluster.client())
+def test_zmq_raft_peer_sub_of_our_leader(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, 3 * PYTHON) as cluster:
+        client = cluster.client()
         update(client, 50, "before")
-        url = cluster.places[cluster.leader_id()].url
-        subscriber = stack.enter_context(NodeSubscriber(modules, [url], secret=cluster.secret, kind="peer"))
+        url = cluster.urls[cluster.leader_id()]
+        subscriber = cluster.enter_context(NodeSubscriber([url], kind="peer"))
         subscriber.wait_index(10)
         last = max(update(client, 50, "after").values())
         assert subscriber.wait_index(last) == list(client.request_entries(0))
         # The subscriber reports the end of the stream when its peer no longer leads.
         cluster.stop(cluster.leader_id())
-        wait_for(lambda: any(each["event"] in ("end", "error") for each in subscriber.program.events), "the end")
+        subscriber.wait_event("end", "error")
 
 
-def test_our_peer_sub_of_zmq_rafts_leader(modules: Path, tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(MixedCluster(tmp_path, modules, 3 * NODE))
-        client = stack.enter_context(cluster.client())
-        leader = cluster.places[cluster.leader_id()]
-        subscriber = stack.enter_context(ZmqRaftPeerSub(leader.url, secret=cluster.secret))
+def test_our_peer_sub_of_zmq_rafts_leader(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, 3 * NODE) as cluster:
+        client = cluster.client()
+        url = cluster.urls[cluster.leader_id()]
+        subscriber = cluster.enter_context(ZmqRaftPeerSub(url, secret=SECRET))
         # After the first heartbeat, no message is missed.
         term, last_applied, entries = subscriber.get(60)
         assert list(entries) == []

@@ -1,23 +1,24 @@
-"""Applications with a key-value store and default timeouts, which evaluate the expressions that a test sends them."""
+"""Clusters of applications that embed their peers, as users write them."""
 
 from __future__ import annotations
 
-import itertools
 import json
+import re
 import shutil
+import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, free_url
 from support.namespaces import PORT, NamespaceNetwork
-from support.programs import Programs
-from zmqraft.cli.keys import create_key
-from zmqraft.protocol.url import with_key
+from support.process import Process
+from support.process_cluster import SECRET, ProcessCluster
 
-__all__ = ["Applications"]
+#: The addresses of the peers a, b and c in the examples.
+_ADDRESSES = ("127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247")
 
 _SOURCE = """
 import json, logging, os, sys, threading
@@ -46,61 +47,78 @@ def status():
     return peer._node.raft.status().result()
 
 for line in sys.stdin:
-    number, expression = line.split(" ", 1)
-    print(number, json.dumps(eval(expression)), "end")
+    print(json.dumps(eval(line)))
 peer.close()
 """
 
 
-class Applications(Programs):
-    """One process for each node. The nodes "observer", "client" and "subscriber" are just that, and all others peers.
+class ScriptCluster(ProcessCluster):
+    """Python scripts for the peers a, b and c, such as the examples. ``peers`` has their addresses."""
 
-    Without a network, the peers are a, b and c on the loopback interface.
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, {peer_id: free_url() for peer_id in "abc"})
+        self.peers = {peer_id: url.removeprefix("tcp://") for peer_id, url in self.urls.items()}
+
+    def write(self, name: str, source: str) -> None:
+        """Write a script to the directory, with free ports."""
+        for old, new in zip(_ADDRESSES, self.peers.values(), strict=True):
+            assert old in source
+            source = source.replace(old, new)
+        (self.directory / name).write_text(source, encoding="utf-8")
+
+    def python(self, name: str, *arguments: str, **env: str) -> Process:
+        """Start Python in the directory, and register the process under ``name``."""
+        return self.adopt(name, Process(sys.executable, "-u", *arguments, cwd=self.directory, env=env, group=True))
+
+    def lines(self, name: str) -> list[str]:
+        """Return the stdout and then the stderr of all processes with this name."""
+        processes = self.history[name]
+        return [line for each in processes for line in each.output] + [line for each in processes for line in each.log]
+
+    def wait_for_lines(self, name: str, pattern: str, count: int = 1) -> list[str]:
+        """Wait until at least ``count`` of the `lines` match a pattern, and return all that do."""
+
+        def found() -> list[str]:
+            return [line for line in self.lines(name) if re.fullmatch(pattern, line)]
+
+        self.running[name].wait_until(lambda: len(found()) >= count, f"{count} lines like {pattern!r}")
+        return found()
+
+
+class KeyValueCluster(ProcessCluster):
+    """Applications with a key-value store and default timeouts, which evaluate expressions for the test.
+
+    The nodes "observer", "client" and "subscriber" have those roles, and ``members`` are peers. Without a network,
+    they run on the loopback interface.
     """
 
     def __init__(self, directory: Path, network: NamespaceNetwork | None = None, members: str = "abc") -> None:
-        super().__init__(directory)
+        super().__init__(directory, {node: network.url(node) if network else free_url() for node in members})
         self.network = network
-        self.peers = {node: network.url(node) if network else f"tcp://{self.peers[node]}" for node in members}
-        self._keys: Path | None = None
-        self._numbers = itertools.count()
+        self.callback(self._print_logs)
 
-    def create_keys(self) -> None:
-        self._keys = self.directory / "keys"
-        create_key(self._keys / "writer", "writer")
-        self.peers = {node: with_key(url, create_key(self._keys / node, "peer")) for node, url in self.peers.items()}
-
-    def launch(self, *nodes: str, listed: Iterable[str] = (), **options: Any) -> None:
-        """Start nodes without waiting for them. ``listed`` is their peer list, by default all peers."""
-        for node in nodes:
-            own = {"secret": "applications"}
-            if self._keys:
-                own["keys"] = str(self._keys / (node if node in self.peers else "writer"))
-            if node in self.peers:
-                own["data"] = str(self.directory / "data")
-                if self.network:
-                    own["pub"] = f"tcp://{self.network.name(node)}:{PORT + 1}"
-            arguments = json.dumps([node, {each: self.peers[each] for each in listed or self.peers}, own | options])
-            self.start(node, "-c", _SOURCE, arguments, prefix=self.network.prefix(node) if self.network else ())
+    def launch(self, node: str, *, listed: Sequence[str] = (), **options: Any) -> Process:
+        """Start a node. ``listed`` is its peer list, by default all peers, and ``options`` go to its constructor."""
+        own = {"secret": SECRET}
+        if self._client_key:
+            own["keys"] = str(self.keys / node if node in self.urls else self._client_key)
+        if node in self.urls:
+            own["data_dir"] = str(self.directory / "data")
+            if self.network:
+                own["pub"] = f"tcp://{self.network.name(node)}:{PORT + 1}"
+        arguments = json.dumps([node, {each: self.urls[each] for each in listed or self.urls}, own | options])
+        prefix = self.network.prefix(node) if self.network else ()
+        return self.adopt(node, Process(*prefix, sys.executable, "-u", "-c", _SOURCE, arguments))
 
     def wipe(self, node: str) -> None:
         """Kill a peer, and delete its data."""
         self.kill(node)
-        shutil.rmtree(self.directory / "data" / node)
+        shutil.rmtree(self.data(node))
 
     def evaluate(self, node: str, expression: str) -> Any:
         """Return the value of an expression in a node's process."""
-        process, start = self.processes[node], f"{next(self._numbers)} "
-        assert process.poll() is None, f"{node} has exited"
-        process.stdin.write(f"{start}{expression}\n".encode())
-        process.stdin.flush()
-        deadline = time.monotonic() + 2 * WAIT_TIMEOUT_S
-        while process.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.02)
-            for line in self.lines(node):
-                if line.startswith(start) and line.endswith(" end"):
-                    return json.loads(line.removeprefix(start).removesuffix(" end"))
-        raise AssertionError(f"{node} did not evaluate {expression}: {self.lines(node)[-1:]}")
+        self.running[node].send(expression)
+        return json.loads(self.running[node].readline(2 * WAIT_TIMEOUT_S))
 
     def wait(self, nodes: Iterable[str], expression: str, timeout: float = WAIT_TIMEOUT_S) -> None:
         """Wait until an expression is true on each of some nodes."""
@@ -116,17 +134,16 @@ class Applications(Programs):
 
     def settle(self) -> list[str]:
         """Check that every running node can write, or receives the writes. Return the running peers, leader first."""
-        writers = [node for node in self.processes if node != "subscriber"]
+        writers = [node for node in self.running if node != "subscriber"]
         with ThreadPoolExecutor(len(writers)) as pool:
             indexes = list(pool.map(lambda node: self.put(node, "settled"), writers))
         assert all(indexes), f"not all of {writers} can write: {indexes}"
-        self.wait(self.processes.keys() & {"subscriber"}, f"indexes[-1] >= {max(indexes)}")
-        peers = [node for node in self.peers if node in self.processes]
+        self.wait(self.running.keys() & {"subscriber"}, f"indexes[-1] >= {max(indexes)}")
+        peers = [node for node in self.urls if node in self.running]
         self.wait(peers, "status()['state'] != 'Client'")
         return sorted(peers, key=lambda node: self.evaluate(node, "status()['state']") != "Leader")
 
-    def close(self) -> None:
-        """Kill all processes, and print their logs, which pytest shows if the test has failed."""
-        super().close()
-        for log in sorted(self.directory.glob("*.err")):
-            print(f"--- {log.stem}", *log.read_text().splitlines()[-30:], sep="\n")
+    def _print_logs(self) -> None:
+        """Print the end of each log, which pytest shows if the test has failed."""
+        for node, processes in self.history.items():
+            print(f"--- {node}", *[line for each in processes for line in each.log][-30:], sep="\n")

@@ -7,19 +7,17 @@ import io
 import json
 import logging
 import os
-import shlex
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
 from unittest import mock
 
-import zmqraft
 from zmqraft.cli import main
 
 #: More than any command takes, even on a slow machine.
@@ -31,18 +29,6 @@ _PORTS = SystemRandom()
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
 _given_ports: set[int] = set()
-_ARGUMENTS = [sys.executable, "-W", "error", "-m", "zmqraft"]
-
-
-#: The environment of peers that know each other by the urls of proxies.
-PROXIED = {
-    "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied"), str(Path(zmqraft.__file__).parents[1])])
-}
-
-
-def _environment(more: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the environment of this process, with the tested package on the path."""
-    return {**os.environ, "PYTHONPATH": str(Path(zmqraft.__file__).parents[1]), **(more or {})}
 
 
 def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
@@ -77,56 +63,6 @@ def printed(*arguments: str | Path, input: bytes = b"") -> bytes:
     return result.stdout
 
 
-@contextlib.contextmanager
-def started_shell_line(line: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Start ``zmqraft`` with the arguments and redirections of a shell command. Kill it at the end."""
-    command = f"exec {shlex.join(_ARGUMENTS)} {line}"
-    process = subprocess.Popen(
-        ["sh", "-c", command],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env=_environment(None),
-    )
-    with process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-@contextlib.contextmanager
-def started_command(
-    *arguments: str | Path,
-    environment: Mapping[str, str] | None = None,
-    stdout: int = subprocess.PIPE,
-    prefix: Sequence[str] = (),
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Start ``zmqraft`` with pipes, and kill it at the end. ``prefix`` is a command that runs it, such as strace."""
-    command = [*prefix, *_ARGUMENTS, *map(str, arguments)]
-    with started_program(command, environment=environment, stdout=stdout) as process:
-        yield process
-
-
-@contextlib.contextmanager
-def started_program(
-    command: Sequence[str], *, environment: Mapping[str, str] | None = None, stdout: int = subprocess.PIPE
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a program with pipes, and kill it at the end."""
-    process = subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=stdout, stderr=subprocess.PIPE, env=_environment(environment)
-    )
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-        for pipe in (process.stdin, process.stdout, process.stderr):
-            if pipe is not None:
-                with contextlib.suppress(BrokenPipeError):
-                    pipe.close()
-
-
 def assert_fails_in_one_line(result: subprocess.CompletedProcess[bytes], *fragments: str) -> None:
     """Check that a command failed and printed only one line, to standard error, with all fragments."""
     lines = result.stderr.decode().splitlines()
@@ -149,6 +85,10 @@ def free_ports(count: int) -> list[int]:
             _given_ports.add(port)
             ports.append(port)
     return ports
+
+
+def free_url() -> str:
+    return f"tcp://127.0.0.1:{free_ports(1)[0]}"
 
 
 def _is_free(port: int) -> bool:
@@ -174,25 +114,3 @@ def write_config(directory: Path, peers: Sequence[Any], **settings: Any) -> Path
     path = directory / "zmqraft.json"
     path.write_text(json.dumps({"raft": {name: value for name, value in section.items() if value is not None}}))
     return path
-
-
-@contextlib.contextmanager
-def running_peer(
-    config: Path, *arguments: str, environment: Mapping[str, str] | None = None
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a peer with ``zmqraft run``, and wait until it is ready."""
-    with started_command("run", "-c", config, *arguments, environment=environment) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        line = process.stdout.readline()
-        if not line:
-            raise AssertionError(f"the peer ended: {process.stderr.read().decode()}")
-        assert line.startswith(b"tcp://")
-        yield process
-
-
-def stop(process: subprocess.Popen[bytes], number: signal.Signals) -> tuple[int, bytes]:
-    """Send a signal, and return the exit status and the rest of standard error."""
-    process.send_signal(number)
-    _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-    return process.returncode, stderr

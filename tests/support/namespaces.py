@@ -14,7 +14,6 @@ import re
 import select
 import shutil
 import socket
-import subprocess
 import tempfile
 import threading
 import time
@@ -25,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from support.command import started_program
+from support.process import Process, run_checked
 from support.resolver import DOMAIN, Resolver
 
 __all__ = ["ISOLATED", "PORT", "Connection", "NamespaceNetwork", "Way", "missing_for_network"]
@@ -56,13 +55,13 @@ def missing_for_network() -> str | None:
             if shutil.which(tool) is None:
                 return f"{tool} is not installed (apt-get install {package})"
     try:
-        _run(*ISOLATED, "true")
+        run_checked(*ISOLATED, "true")
         with contextlib.ExitStack() as stack:
             network = NamespaceNetwork(["a"], stack)
             network.block([("a", "a")])
             stack.enter_context(network.limited("a", 1000))
             network.run("a", "getent", "hosts", network.name("a"))
-    except OSError as error:
+    except (OSError, AssertionError) as error:
         return f"no network namespaces here: {str(error)[-200:]}"
     return None
 
@@ -104,7 +103,7 @@ class NamespaceNetwork:
         for name, text in _ETC.items():
             with tempfile.NamedTemporaryFile() as file:
                 Path(file.name).write_text(text)
-                _run(*self._switch, "mount", "--no-mtab", "--bind", file.name, f"/etc/{name}")
+                run_checked(*self._switch, "mount", "--no-mtab", "--bind", file.name, f"/etc/{name}")
         # A bridge otherwise takes the lowest MAC address of its ports.
         _ip(self._switch, "link set lo up", "link add br0 address 02:00:00:00:00:01 up type bridge")
         _ip(self._switch, f"addr add {_SWITCH_ADDRESS}/24 dev br0")
@@ -135,7 +134,7 @@ class NamespaceNetwork:
 
     def run(self, node: str, *command: str) -> str:
         """Run a command on a node, and return its output."""
-        return _run(*self.prefix(node), *command)
+        return run_checked(*self.prefix(node), *command)
 
     def swap(self, one: str, other: str) -> None:
         """Move two stopped nodes to each other's machine, and update their records. Faults do not move."""
@@ -178,7 +177,9 @@ class NamespaceNetwork:
         prefixes = {node: self._enter(machines[node].pid) for node in matches}
         for node, prefix in prefixes.items():
             rules = "".join(f"{match} counter drop; " for match in matches[node])
-            _run(*prefix, "nft", f"table ip {table} {{ chain input {{ type filter hook input priority 0; {rules}}}; }}")
+            run_checked(
+                *prefix, "nft", f"table ip {table} {{ chain input {{ type filter hook input priority 0; {rules}}}; }}"
+            )
         return _RuleCut(table, list(prefixes.values()))
 
     # --- slow links -------------------------------------------------------------------------------------------------
@@ -189,7 +190,9 @@ class NamespaceNetwork:
         ends = [(self.prefix(node), "eth0"), (self._switch, self._machines[node].port)]
 
         def tc(action: str, options: str = "") -> str:
-            return "".join(_run(*at, *f"tc -s qdisc {action} dev {dev} root {options}".split()) for at, dev in ends)
+            return "".join(
+                run_checked(*at, *f"tc -s qdisc {action} dev {dev} root {options}".split()) for at, dev in ends
+            )
 
         # The bucket holds 8 ms of traffic, but at least a packet.
         tc("add", f"tbf rate {rate_kbit}kbit burst {max(rate_kbit, 1600)} latency 50ms")
@@ -233,9 +236,8 @@ class NamespaceNetwork:
 
     def _unshare(self, *options: str) -> int:
         """Start a process in new namespaces, which ends with this one. Return its pid."""
-        process = self._stack.enter_context(started_program(["unshare", *options, "sh", "-c", "echo; read _"]))
-        if not process.stdout.readline():
-            raise OSError(process.stderr.read().decode())
+        process = self._stack.enter_context(Process("unshare", *options, "sh", "-c", "echo; read _"))
+        process.readline()
         return process.pid
 
     def _enter(self, pid: int) -> list[str]:
@@ -284,12 +286,12 @@ class _RuleCut:
         self._prefixes = prefixes
 
     def stopped(self) -> int:
-        rules = "".join(_run(*prefix, "nft", "list", "table", "ip", self._table) for prefix in self._prefixes)
+        rules = "".join(run_checked(*prefix, "nft", "list", "table", "ip", self._table) for prefix in self._prefixes)
         return sum(map(int, re.findall(r"packets (\d+)", rules)))
 
     def lift(self) -> None:
         for prefix in self._prefixes:
-            _run(*prefix, "nft", "delete", "table", "ip", self._table)
+            run_checked(*prefix, "nft", "delete", "table", "ip", self._table)
 
 
 def _readable(sockets: list[socket.socket], timeout: float) -> list[socket.socket]:
@@ -301,11 +303,4 @@ def _readable(sockets: list[socket.socket], timeout: float) -> list[socket.socke
 
 
 def _ip(prefix: Sequence[str], *commands: str) -> None:
-    _run(*prefix, "ip", "-batch", "-", input="\n".join(commands))
-
-
-def _run(*command: str, input: str = "") -> str:
-    result = subprocess.run(command, input=input, capture_output=True, text=True, check=False)
-    if result.returncode != 0:
-        raise OSError(f"{' '.join(command)}: {result.stderr.strip()}")
-    return result.stdout
+    run_checked(*prefix, "ip", "-batch", "-", input="\n".join(commands))

@@ -9,11 +9,11 @@ import base64
 import itertools
 import json
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from support.command import WAIT_TIMEOUT_S
-from support.node import NodeCallError, NodeProgram
+from support.node import NodeCallError, NodeProcess
+from support.process_cluster import SECRET
 from zmqraft import RequestExpiredError
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
 from zmqraft.protocol import EntryType, LogEntry
@@ -44,32 +44,26 @@ def item_of(value: dict[str, Any]) -> LogEntry | SnapshotChunk:
     )
 
 
-class NodeClient:
+class NodeClient(NodeProcess):
     """A ZmqRaftClient of zmq-raft.
 
     If ``kind`` is "peer", it is a ZmqRaftPeerClient, and if it is "subscriber", a ZmqRaftPeerSub.
     """
 
-    def __init__(self, modules: Path, urls: Sequence[str], *, secret: str, kind: str = "cluster") -> None:
-        self.program = NodeProgram(modules, "client.js")
+    def __init__(self, urls: Sequence[str], *, kind: str = "cluster") -> None:
+        super().__init__("client.js")
         try:
-            self.program.call("open", kind=kind, urls=list(urls), options={"secret": secret})
+            self.call("open", kind=kind, urls=list(urls), options={"secret": SECRET})
         except BaseException:
-            self.program.kill()
+            self.close()
             raise
 
-    def __enter__(self) -> NodeClient:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.program.kill()
-
     def request_config(self) -> ClusterInfo:
-        value = self.program.call("config", timeout=_TIMEOUT_MS)
+        value = self.call("config", timeout=_TIMEOUT_MS)
         return ClusterInfo(value["isLeader"], value["leaderId"], tuple((id, url) for id, url in value["peers"]))
 
     def request_log_info(self) -> LogInfo:
-        value = self.program.call("info", timeout=_TIMEOUT_MS, anyPeer=False)
+        value = self.call("info", timeout=_TIMEOUT_MS, anyPeer=False)
         return LogInfo(
             value["isLeader"],
             value["leaderId"],
@@ -83,25 +77,25 @@ class NodeClient:
         )
 
     def request_broadcast_url(self) -> str | None:
-        url = self.program.call("broadcastUrl", timeout=_TIMEOUT_MS)
+        url = self.call("broadcastUrl", timeout=_TIMEOUT_MS)
         return None if url is None else str(url)
 
     def request_update(self, request_id: bytes | None, data: bytes) -> int:
-        id = self.program.call("newId") if request_id is None else request_id.hex()
+        id = self.call("newId") if request_id is None else request_id.hex()
         try:
-            return int(self.program.call("update", id=id, data=_text(data), timeout=_TIMEOUT_MS))
+            return int(self.call("update", id=id, data=_text(data), timeout=_TIMEOUT_MS))
         except NodeCallError as error:
             if "expired" in error.message:
                 raise RequestExpiredError(error.message) from None
             raise
 
     def request_config_update(self, request_id: bytes | None, peers: Sequence[tuple[str, str]]) -> int:
-        id = self.program.call("newId") if request_id is None else request_id.hex()
-        return int(self.program.call("configUpdate", id=id, peers=list(peers), timeout=_TIMEOUT_MS))
+        id = self.call("newId") if request_id is None else request_id.hex()
+        return int(self.call("configUpdate", id=id, peers=list(peers), timeout=_TIMEOUT_MS))
 
     def request_updates(self, updates: Sequence[tuple[bytes, bytes]], in_flight: int) -> list[int]:
         pairs = [[request_id.hex(), _text(data)] for request_id, data in updates]
-        indexes = self.program.call("updates", updates=pairs, inFlight=in_flight, timeout=_TIMEOUT_MS)
+        indexes = self.call("updates", updates=pairs, inFlight=in_flight, timeout=_TIMEOUT_MS)
         return [int(index) for index in indexes]
 
     def request_entries(
@@ -124,7 +118,7 @@ class NodeClient:
 
         Return the entries, and whether these were all.
         """
-        value = self.program.call(
+        value = self.call(
             "entries",
             previousIndex=previous_index,
             count=count,
@@ -140,40 +134,32 @@ class NodeClient:
         zmq-raft's stream may stall if the sizes of entries differ a lot (see test_clients).
         """
         options = {} if count is None else {"count": count}
-        return list(map(item_of, self.program.call("stream", previousIndex=previous_index, options=options)))
+        return list(map(item_of, self.call("stream", previousIndex=previous_index, options=options)))
 
 
-class NodeSubscriber:
+class NodeSubscriber(NodeProcess):
     """A subscriber of zmq-raft: its ZmqRaftSubscriber, or the stream of a ZmqRaftPeerSub if ``kind`` is "peer"."""
 
-    def __init__(
-        self, modules: Path, urls: Sequence[str], *, secret: str, last_index: int = 0, kind: str = "cluster"
-    ) -> None:
-        options = json.dumps({"secret": secret, "lastIndex": last_index})
-        self.program = NodeProgram(modules, "subscriber.js", kind, options, *urls)
-
-    def __enter__(self) -> NodeSubscriber:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.program.kill()
+    def __init__(self, urls: Sequence[str], *, last_index: int = 0, kind: str = "cluster") -> None:
+        options = json.dumps({"secret": SECRET, "lastIndex": last_index})
+        super().__init__("subscriber.js", kind, options, *urls)
 
     def write(self, request_id: bytes, data: bytes) -> None:
         """Write an update to the stream."""
-        self.program.call("write", id=request_id.hex(), data=_text(data))
+        self.call("write", id=request_id.hex(), data=_text(data))
 
     def received(self) -> Iterator[LogEntry | SnapshotChunk]:
         """Return all items so far."""
-        return (item_of(event["item"]) for event in list(self.program.events) if event["event"] == "item")
+        return (item_of(event["item"]) for event in list(self.events) if event["event"] == "item")
 
     def wait_index(self, index: int) -> list[LogEntry | SnapshotChunk]:
         """Wait for the entry at ``index``, and return all items so far."""
 
-        def has_index(events: list[dict[str, Any]]) -> bool:
-            items = (event["item"] for event in reversed(events) if event["event"] == "item")
+        def has_index() -> bool:
+            items = (event["item"] for event in reversed(self.events) if event["event"] == "item")
             return any(item["index"] >= index for item in itertools.islice(items, 1))
 
-        self.program.wait_events(has_index, f"the entry {index}")
+        self.wait_until(has_index, f"the entry {index}")
         return list(self.received())
 
 

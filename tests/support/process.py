@@ -1,38 +1,174 @@
-"""Run Python in a new process, with the same zmqraft as this one."""
+"""Child processes of the tests. `process_cluster` builds clusters from them."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import subprocess
 import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import IO, Any, Self
 
 import zmqraft
+from support.command import WAIT_TIMEOUT_S
 
-#: Only ends a process that hangs, so it is long enough for slow machines.
-DEADLINE_S = 60
+PYTHON = (sys.executable, "-W", "error")
+ZMQRAFT = (*PYTHON, "-m", "zmqraft")
+#: Lets child processes import the zmqraft under test, and the test packages.
+PYTHONPATH = os.pathsep.join([str(Path(zmqraft.__file__).resolve().parents[1]), str(Path(__file__).parents[1])])
+#: The environment of peers that reach each other through proxies.
+PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied"), PYTHONPATH])}
+
+#: Changes to the environment of a child process. None removes a variable.
+Env = Mapping[str, str | None] | None
 
 
-def run_python(code: str, cwd: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run ``python -c code``. Of the ZMQRAFT_* variables, the process gets only those in ``environment``.
+def _environment(env: Env) -> dict[str, str]:
+    variables = {**os.environ, "PYTHONPATH": PYTHONPATH, **(env or {})}
+    return {name: value for name, value in variables.items() if value is not None}
 
-    ``cwd`` should not be the checkout. ``-c`` puts it on the path, where it would hide an installed zmqraft.
+
+class Process(subprocess.Popen[bytes]):
+    """A child process whose output is collected in the background. Leaving ``with`` kills it.
+
+    Args:
+        command: The executable and its arguments.
+        env: Changes to the environment.
+        group: Start a process group, and kill all of it. Use this for processes that fork workers.
+        options: Further arguments of `subprocess.Popen`. The standard streams default to pipes.
+
+    Attributes:
+        output: The lines of stdout so far, without newlines.
+        log: The lines of stderr so far, without newlines.
     """
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMQRAFT_")}
-    inherited["PYTHONPATH"] = str(Path(zmqraft.__file__).resolve().parent.parent)
-    return subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=cwd,
-        env=inherited | environment,
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-    )
+
+    def __init__(self, *command: str | Path, env: Env = None, group: bool = False, **options: Any) -> None:
+        self.output: list[str] = []
+        self.log: list[str] = []
+        self._group = group
+        self._lines_read = 0
+        self._changed = threading.Condition()
+        options = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE) | options
+        super().__init__([*map(str, command)], env=_environment(env), start_new_session=group, **options)
+        sinks = {self.stdout: self._on_output, self.stderr: self.log.append}
+        self._open_pipes = {pipe for pipe in sinks if pipe is not None}
+        for pipe in [*self._open_pipes]:
+            threading.Thread(target=self._drain, args=(pipe, sinks[pipe]), daemon=True).start()
+
+    def __repr__(self) -> str:
+        return "\n".join([f"{str(self.args)[-200:]}, exit status {self.poll()}:", *self.output[-5:], *self.log[-20:]])
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def send(self, line: str) -> None:
+        """Write a line to stdin."""
+        assert self.poll() is None, self
+        self.stdin.write(f"{line}\n".encode())
+        self.stdin.flush()
+
+    def readline(self, timeout: float = WAIT_TIMEOUT_S) -> str:
+        """Wait for the next line of stdout, and return it."""
+        self.wait_until(lambda: len(self.output) > self._lines_read, "a line of output", timeout)
+        self._lines_read += 1
+        return self.output[self._lines_read - 1]
+
+    def has_logged(self, text: str) -> bool:
+        return any(text in line for line in self.log)
+
+    def wait_logged(self, text: str) -> str:
+        """Wait for a line of stderr that contains ``text``, and return it."""
+        return self.wait_until(lambda: next((line for line in self.log if text in line), None), repr(text))
+
+    def wait_ready(self) -> Self:
+        """Wait until a peer has printed its URL, which it does once it is listening."""
+        self.wait_until(lambda: self.output, "the URL")
+        assert self.output[0].startswith("tcp://"), self
+        return self
+
+    def wait_until(self, condition: Callable[[], Any], what: str, timeout: float = WAIT_TIMEOUT_S) -> Any:
+        """Wait until a condition on the output holds, and return its value. Fail early if the process exits."""
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or not self._open_pipes, timeout)
+            if not (value := condition()):
+                raise AssertionError(f"did not get {what} from {self}")
+            return value
+
+    def finish(self) -> int:
+        """Wait until the process has exited and all output is collected. Return the exit status."""
+        status = self.wait(WAIT_TIMEOUT_S)
+        self.wait_until(lambda: not self._open_pipes, "the end of the output")
+        return status
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
+        """Send a signal, and `finish`."""
+        self.send_signal(number)
+        return self.finish()
+
+    def close(self) -> int:
+        """Kill the process if it is still running, and release its pipes. Return the exit status."""
+        if self._group:
+            # Only once, because the id of the group may be reused.
+            self._group = False
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+        self.kill()
+        if self.stdin is not None:
+            with contextlib.suppress(BrokenPipeError):
+                self.stdin.close()
+        return self.finish()
+
+    def _on_output(self, line: str) -> None:
+        self.output.append(line)
+
+    def _drain(self, pipe: IO[bytes], sink: Callable[[str], None]) -> None:
+        try:
+            for line in pipe:
+                with self._changed:
+                    sink(line.decode(errors="replace").removesuffix("\n"))
+                    self._changed.notify_all()
+        finally:
+            pipe.close()
+            with self._changed:
+                self._open_pipes.remove(pipe)
+                self._changed.notify_all()
+
+
+@contextlib.contextmanager
+def running_peer(config: Path, *arguments: str, env: Env = None) -> Iterator[Process]:
+    """Start ``zmqraft run``, and wait until the peer is ready."""
+    with Process(*ZMQRAFT, "run", "-c", config, *arguments, env=env) as process:
+        yield process.wait_ready()
+
+
+def run_process(*command: str | Path, env: Env = None, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run a command to completion, and capture its output. ``options`` are passed to `subprocess.run`."""
+    options = {"input": "", "text": True, "timeout": WAIT_TIMEOUT_S} | options
+    return subprocess.run(command, env=_environment(env), capture_output=True, check=False, **options)
+
+
+def run_checked(*command: str | Path, **options: Any) -> str:
+    """Run a command, and return its stdout. Raise OSError if it fails."""
+    result = run_process(*command, **options)
+    if result.returncode != 0:
+        raise OSError(f"{' '.join(map(str, command))}: {(result.stderr or result.stdout).strip()}")
+    return result.stdout
+
+
+def run_python(code: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[str]:
+    """Run ``python -c code`` without the inherited ZMQRAFT_* variables.
+
+    ``cwd`` should not be the checkout: ``-c`` puts it on the path, where it would hide an installed zmqraft.
+    """
+    unset = {name: None for name in os.environ if name.startswith("ZMQRAFT_")}
+    return run_process(sys.executable, "-c", code, cwd=cwd, env=unset | env)
 
 
 def resident_kib(pid: int, *, peak: bool = False) -> int:
-    """Return the resident memory of a process in KiB, now or at its peak."""
+    """Return the current or peak resident memory of a process, in KiB."""
     status = Path(f"/proc/{pid}/status").read_text()
     name = "VmHWM:" if peak else "VmRSS:"
     return next(int(line.split()[1]) for line in status.splitlines() if line.startswith(name))

@@ -1,170 +1,212 @@
-"""A cluster of ``zmqraft run`` processes, clients that write to it, and a check of the logs at the end."""
+"""A cluster of peer processes, a client that writes to it, and a final check of the logs."""
 
 from __future__ import annotations
 
 import contextlib
-import signal
-import subprocess
+import json
 import threading
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent import futures
 from pathlib import Path
 from typing import Any
 
-from support.command import WAIT_TIMEOUT_S, free_ports, started_command, write_config
+from support.command import WAIT_TIMEOUT_S, free_url, write_config
 from support.local_cluster import wait_for
 from support.logs import read_all
+from support.process import ZMQRAFT, Process
 from zmqraft.cli.keys import create_key
-from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.client import LogInfo, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.protocol import LogEntry, new_request_id
 from zmqraft.protocol.url import with_key
 from zmqraft.storage import FileLog
 
-__all__ = ["PeerProcess", "ProcessCluster", "Writer", "check_entries"]
-
 SECRET = "process cluster"
 
 
-class PeerProcess:
-    """A ``zmqraft run`` process, with its lines on standard error."""
+class ProcessCluster(contextlib.ExitStack):
+    """Peers that run as processes. Leaving ``with`` kills them, and closes their clients.
 
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self.process = process
-        self.said: list[str] = []
-        self.is_ready = threading.Event()
-        self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_url, self._read_log)]
-        for reader in self._readers:
-            reader.start()
+    Subclasses run other kinds of peers by overriding `command` or `launch`.
 
-    def _read_url(self) -> None:
-        assert self.process.stdout is not None
-        if self.process.stdout.readline().startswith(b"tcp://"):
-            self.is_ready.set()
+    Args:
+        directory: Holds the configuration files, keys and data.
+        peers: The URLs by peer id, or the number of peers "1", "2", ... that get free ports and PUB sockets.
+        has_keys: Call `create_keys`.
+        settings: Settings for all peers, named as in a configuration file.
 
-    def _read_log(self) -> None:
-        assert self.process.stderr is not None
-        for line in self.process.stderr:
-            self.said.append(line.decode())
-
-    def wait_ready(self) -> None:
-        wait_for(lambda: self.is_ready.is_set() or self.process.poll() is not None, "the url")
-        assert self.is_ready.is_set(), self.said
-
-    def has_said(self, text: str) -> bool:
-        return any(text in line for line in self.said)
-
-    def end(self, number: signal.Signals | None) -> int:
-        """Send a signal, if any, wait for the end, and return the exit status."""
-        if number is not None:
-            self.process.send_signal(number)
-        status = self.process.wait(WAIT_TIMEOUT_S)
-        for reader in self._readers:
-            reader.join(WAIT_TIMEOUT_S)
-        return status
-
-
-class ProcessCluster:
-    """Peers "1" to ``size`` with their data below ``directory``. `running` has their processes.
-
-    With ``has_keys``, their keys are in `keys`, besides "writer", which `client` uses.
+    Attributes:
+        config: The configuration file of all peers, except those passed to `configure`.
+        running: The processes that were started and not stopped, by name.
+        history: All processes so far, by name.
     """
 
+    #: Runs a peer, given ``-c CONFIG ID``.
+    command: Sequence[str] = (*ZMQRAFT, "run")
+
     def __init__(
-        self, directory: Path, size: int, stack: contextlib.ExitStack, *, has_keys: bool = False, **settings: Any
+        self, directory: Path, peers: int | Mapping[str, str], *, has_keys: bool = False, **settings: Any
     ) -> None:
-        self.ids = [str(number) for number in range(1, size + 1)]
-        self.ports = dict(zip(self.ids, free_ports(size), strict=True))
-        self.urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in self.ports.items()}
+        super().__init__()
         self.directory, self.keys = directory, directory / "keys"
-        self._client_key = self.keys / "writer" if has_keys else None
+        self.pubs: dict[str, str] = {}
+        if isinstance(peers, int):
+            self.pubs = {str(number): free_url() for number in range(1, peers + 1)}
+            peers = {peer_id: free_url() for peer_id in self.pubs}
+        self.urls = dict(peers)
+        self.running: dict[str, Process] = {}
+        self.history: dict[str, list[Process]] = defaultdict(list)
+        self._founders = self.ids
+        self._settings = {"secret": SECRET, **settings}
+        self._configs: dict[str, Path] = {}
+        self._client_key: Path | None = None
         if has_keys:
-            create_key(self.keys / "writer", "writer")
-            self.urls = {
-                peer_id: with_key(url, create_key(self.keys / peer_id, "peer")) for peer_id, url in self.urls.items()
-            }
-            settings["keys"] = "keys"
-        peers = [
-            {"id": peer_id, "url": url, "pub": f"tcp://127.0.0.1:{port}"}
-            for (peer_id, url), port in zip(self.urls.items(), free_ports(size), strict=True)
-        ]
-        self.config = write_config(directory, peers, secret=SECRET, **settings)
-        self._stack = stack
-        self.running: dict[str, PeerProcess] = {}
+            self.create_keys()
+        self.config = write_config(directory, self._peer_list(self.ids), **self._settings)
 
-    def begin(self, *ids: str, prefix: Sequence[str] = ()) -> None:
-        """Start peers, by default all, without waiting for them."""
+    @property
+    def ids(self) -> list[str]:
+        return list(self.urls)
+
+    @property
+    def endpoints(self) -> list[str]:
+        return list(self.urls.values())
+
+    @property
+    def ports(self) -> dict[str, int]:
+        return {peer_id: int(url.partition("?")[0].rpartition(":")[2]) for peer_id, url in self.urls.items()}
+
+    def data(self, peer_id: str) -> Path:
+        return self.directory / "data" / peer_id
+
+    # --- configuration ------------------------------------------------------------------------------------------------
+
+    def create_keys(self) -> None:
+        """Create a key for each peer, and the key "writer" for the clients."""
+        self._client_key = self.keys / "writer"
+        create_key(self._client_key, "writer")
+        self.urls = {each: with_key(url, create_key(self.keys / each, "peer")) for each, url in self.urls.items()}
+        self._settings["keys"] = "keys"
+
+    def url(self, peer_id: str, seen_from: str | None = None) -> str:
+        """Return the URL by which ``seen_from`` reaches a peer. Override this to insert proxies."""
+        return self.urls[peer_id]
+
+    def configure(self, peer_id: str, listed: Sequence[str] = (), **settings: Any) -> None:
+        """Give a peer its own configuration file. Its peer list is ``listed``, by default the initial peers."""
+        listed = listed or self._founders
+        section = {"peers": self._peer_list(listed, peer_id), "data": {"path": str(self.data(peer_id))}}
+        if peer_id not in listed:
+            section["router"] = {"bind": self.url(peer_id)}
+            if peer_id in self.pubs:
+                section["broadcast"] = {"url": self.pubs[peer_id]}
+        # Replace the file atomically, because the peer may be reading it.
+        new = self.directory / f"{peer_id}.new"
+        new.write_text(json.dumps({"raft": section | self._settings | settings}))
+        self._configs[peer_id] = new.replace(new.with_suffix(".json"))
+
+    def config_of(self, peer_id: str) -> Path:
+        return self._configs.get(peer_id, self.config)
+
+    def _peer_list(self, ids: Iterable[str], seen_from: str | None = None) -> list[dict[str, str]]:
+        pubs = {peer_id: {"pub": pub} for peer_id, pub in self.pubs.items()}
+        return [{"id": each, "url": self.url(each, seen_from), **pubs.get(each, {})} for each in ids]
+
+    # --- processes ----------------------------------------------------------------------------------------------------
+
+    def adopt(self, name: str, process: Process) -> Process:
+        """Register a process, which is then killed with the cluster."""
+        self.running[name] = self.enter_context(process)
+        self.history[name].append(process)
+        return process
+
+    def launch(self, peer_id: str, *arguments: str, prefix: Sequence[str] = (), **options: Any) -> Process:
+        """Start one peer without waiting for it. ``prefix`` is a wrapper command, such as strace."""
+        command = (*prefix, *self.command, "-c", self.config_of(peer_id), *arguments, peer_id)
+        return self.adopt(peer_id, Process(*command, **options))
+
+    def begin(self, *ids: str, **options: Any) -> None:
+        """Start peers, by default all, without waiting for them. ``options`` are passed to `launch`."""
         for peer_id in ids or self.ids:
-            process = self._stack.enter_context(started_command("run", "-c", self.config, peer_id, prefix=prefix))
-            self.running[peer_id] = PeerProcess(process)
+            self.launch(peer_id, **options)
 
-    def join(self, *ids: str) -> None:
-        """Start new peers that are not in the configuration file, and wait until they are ready."""
-        for peer_id, port in zip(ids, free_ports(len(ids)), strict=True):
-            self.ids.append(peer_id)
-            self.ports[peer_id] = port
-            self.urls[peer_id] = f"tcp://127.0.0.1:{port}"
-            self.begin_joining(peer_id)
-        for peer_id in ids:
-            self.running[peer_id].wait_ready()
-
-    def begin_joining(self, peer_id: str) -> None:
-        """Start a peer that is not in the configuration file, without waiting for it."""
-        arguments = ("run", "-c", self.config, "-b", self.urls[peer_id], peer_id)
-        self.running[peer_id] = PeerProcess(self._stack.enter_context(started_command(*arguments)))
-
-    def start(self, *ids: str, prefix: Sequence[str] = ()) -> None:
+    def start(self, *ids: str, **options: Any) -> None:
         """Start peers, by default all, and wait until they are ready."""
-        self.begin(*ids, prefix=prefix)
+        self.begin(*ids, **options)
         for peer_id in ids or self.ids:
             self.running[peer_id].wait_ready()
 
-    def stop(self, *ids: str) -> None:
-        """Stop peers, by default all, and check that they end without an error."""
-        for peer_id in ids or list(self.running):
-            peer = self.running.pop(peer_id)
-            assert peer.end(signal.SIGTERM) == 0, peer.said
+    def join(self, *ids: str, listed: Sequence[str] = ()) -> None:
+        """Start new peers that are not in their own peer list, and wait until they are ready."""
+        for peer_id in ids:
+            self.urls[peer_id], self.pubs[peer_id] = free_url(), free_url()
+            self.configure(peer_id, listed)
+        if ids:
+            self.start(*ids)
 
-    def kill(self, peer_id: str) -> None:
-        self.running.pop(peer_id).end(signal.SIGKILL)
+    def stop(self, *names: str) -> None:
+        """Stop processes, by default all, and check that they exit cleanly."""
+        for name in names or list(self.running):
+            process = self.running.pop(name)
+            assert process.stop() == 0, process
+
+    def kill(self, name: str) -> None:
+        self.running.pop(name).close()
+
+    def check_alive(self) -> None:
+        for process in self.running.values():
+            assert process.poll() is None, process
+
+    # --- clients and logs ---------------------------------------------------------------------------------------------
 
     def client(self) -> ZmqRaftClient:
         """Return a client that is closed with the cluster."""
-        client = ZmqRaftClient(
-            list(self.urls.values()), secret=SECRET, keys=self._client_key, timeout=2 * WAIT_TIMEOUT_S
-        )
-        return self._stack.enter_context(client)
+        client = ZmqRaftClient(self.endpoints, secret=SECRET, keys=self._client_key, timeout=2 * WAIT_TIMEOUT_S)
+        return self.enter_context(client)
 
     def peer_client(self, peer_id: str) -> ZmqRaftPeerClient:
-        """Return a client of one peer."""
         return ZmqRaftPeerClient(self.urls[peer_id], secret=SECRET, keys=self._client_key)
 
-    def wait_until_all_have(self, last_index: int) -> None:
-        """Wait until every peer has applied the entry at this index."""
-        for peer_id in self.ids:
+    def wait_applied(self, index: int, *ids: str) -> dict[str, LogInfo]:
+        """Wait until peers, by default all running ones, have applied an entry. Return their log infos."""
+        infos = {}
+        for peer_id in ids or self.running:
             with self.peer_client(peer_id) as client:
-                wait_for(
-                    lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).last_applied >= last_index,
-                    f"index {last_index} on peer {peer_id}",
-                )
+
+                def has_applied(peer_id: str = peer_id) -> bool:
+                    self.check_alive()
+                    infos[peer_id] = client.request_log_info(timeout=WAIT_TIMEOUT_S)
+                    return infos[peer_id].last_applied >= index
+
+                wait_for(has_applied, f"index {index} on peer {peer_id}")
+        return infos
 
     def log(self, peer_id: str) -> FileLog:
         """Open the log of a stopped peer."""
-        data = self.directory / "data" / peer_id
-        return FileLog.open(data / "log", data / "snap")
+        return FileLog.open(self.data(peer_id) / "log", self.data(peer_id) / "snap")
 
     def entries(self, peer_id: str) -> list[LogEntry]:
         """Return all entries of a stopped peer."""
-        with contextlib.closing(self.log(peer_id)) as log:
-            return read_all(log, 1 << 20)
+        return read_log(self.data(peer_id))
 
     def check_logs(self, last_index: int, acknowledged: dict[bytes, int]) -> None:
-        """Stop all peers, and check that their logs are equal and have every acknowledged update."""
-        self.wait_until_all_have(last_index)
+        """Stop the running peers, and check that their logs are equal and contain every acknowledged update.
+
+        They may differ after ``last_index``, because a leader can append entries during the shutdown.
+        """
+        ids = self.wait_applied(last_index)
         self.stop()
-        logs = [self.entries(peer_id) for peer_id in self.ids]
+        logs = [self.entries(peer_id) for peer_id in ids]
+        assert [entry.index for entry in logs[0][:last_index]] == list(range(1, last_index + 1))
         for entries in logs:
             check_entries(entries, acknowledged)
-        assert all(entries[:last_index] == logs[0][:last_index] for entries in logs)
+            assert entries[:last_index] == logs[0][:last_index]
+
+
+def read_log(data: Path) -> list[LogEntry]:
+    """Return the entries in the data directory of a stopped peer."""
+    with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
+        return read_all(log, 1 << 20)
 
 
 class Writer(threading.Thread):

@@ -1,4 +1,4 @@
-"""A peer whose state machine adds up numbers, and fails on any other entry: ``totals.py CONFIG ID``."""
+"""A peer whose state machine adds up numbers, and fails on any other entry: ``totals.py -c CONFIG ID``."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def main() -> int:
     """Run a peer until SIGTERM or until it fails. Return the exit status."""
     configure_logging()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    with build_peer(load_settings(Path(sys.argv[1]), id=sys.argv[2]), state_machine=lambda _: Totals()) as peer:
+    with build_peer(load_settings(Path(sys.argv[2]), id=sys.argv[3]), state_machine=lambda _: Totals()) as peer:
         print(peer.url, flush=True)
         peer.wait_closed()
     return int(peer.error is not None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -22,10 +21,9 @@ def advice(cluster: ProcessCluster, problem: str) -> str:
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["secret", "keys"])
 def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has_keys: bool) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=has_keys)
+    with ProcessCluster(tmp_path, 3, has_keys=has_keys) as cluster:
         cluster.start("1", "2")
-        wait_for(lambda: cluster.running["1"].has_said("waiting for 3"), "the warning")
+        cluster.running["1"].wait_logged("waiting for 3")
         assert "Start 3" in (text := advice(cluster, "not admitted"))
         assert "zmqraft bootstrap -c" in text
         result = run_command("bootstrap", "-c", cluster.config, "--timeout", "60")
@@ -33,7 +31,7 @@ def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has
         request_id = new_request_id()
         index = cluster.client().request_update(request_id, b"sold")
         cluster.start("3")
-        cluster.wait_until_all_have(index)
+        cluster.wait_applied(index)
         wait_for(lambda: not advice(cluster, "not admitted"), "the admission of 3")
 
         cluster.stop()
@@ -55,10 +53,9 @@ def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has
 
 def test_the_advice_for_a_removed_peer_whose_key_is_refused(tmp_path: Path) -> None:
     """It hears from nobody, so it knows neither of the cluster nor of its removal."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=True)
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         cluster.start()
-        cluster.wait_until_all_have(cluster.client().request_update(None, b"first"))
+        cluster.wait_applied(cluster.client().request_update(None, b"first"))
         assert run_command("config", "-c", cluster.config, "-d", "3", "--timeout", "60").returncode == 0
         cluster.stop("3")
         shutil.rmtree(tmp_path / "data" / "3")

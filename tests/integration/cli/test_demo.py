@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command, started_command
+from support.command import assert_fails_in_one_line, run_command
+from support.process import ZMQRAFT, Process
 from zmqraft.cli.demo import Reporter, bundled_text
 from zmqraft.cli.output import describe_version
 
@@ -32,14 +33,14 @@ def children(pid: int) -> list[int]:
 def test_a_file_is_replicated_and_comes_back(tmp_path: Path, temporary: dict[str, str]) -> None:
     path = tmp_path / "input"
     path.write_bytes(b"\n\nsome\r\n\xff\n" * 100 + b"the end, without a newline")
-    with started_command("demo", "--input", path, "--keep", environment=temporary) as process:
-        output, errors = process.communicate(timeout=WAIT_TIMEOUT_S)
-    assert process.returncode == 0, errors
+    with Process(*ZMQRAFT, "demo", "--input", path, "--keep", env=temporary) as process:
+        assert process.finish() == 0, process
+    output = "\n".join(process.output)
     for event in EVENTS:
-        assert event in output.decode()
-    assert output.count(b"identical, each line exactly once") == 4
+        assert event in output
+    assert output.count("identical, each line exactly once") == 4
     (directory,) = (tmp_path / "tmp").iterdir()
-    assert errors.decode() == f"zmqraft: the data of the peers is in {directory}\n"
+    assert process.log == [f"zmqraft: the data of the peers is in {directory}"]
     assert {"a", "b", "c", "zmqraft.json"} <= set(os.listdir(directory))
 
 
@@ -73,16 +74,12 @@ def test_a_terminal_gets_a_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_nothing_is_left_of_a_demo_that_is_interrupted(temporary: dict[str, str]) -> None:
-    with started_command("demo", environment=temporary) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline().startswith(f"{describe_version()}: starting three peers in ".encode())
-        assert b" leads; replicating " in process.stdout.readline()
+    with Process(*ZMQRAFT, "demo", env=temporary) as process:
+        assert process.readline().startswith(f"{describe_version()}: starting three peers in ")
+        assert " leads; replicating " in process.readline()
         peers = children(process.pid)
         assert len(peers) == 3
-        process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-        assert process.returncode == 130
-        assert stderr.strip() == b""
+        assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
     for pid in peers:
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)

@@ -15,9 +15,10 @@ from typing import Any
 
 import zmqraft
 from support import process_cluster
-from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, running_peer, started_command
+from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
-from support.process_cluster import PeerProcess, ProcessCluster
+from support.process import ZMQRAFT, running_peer
+from support.process_cluster import ProcessCluster
 from zmqraft.cli.doctor import look
 from zmqraft.cli.findings import Finding, examine
 from zmqraft.cli.options import ClusterAddress
@@ -43,24 +44,14 @@ zmqraft.__version__ = "0.0.9"
 class Stores(ProcessCluster):
     """A cluster of key-value stores, in which a peer can get another configuration."""
 
-    def begin(self, *ids: str, prefix: object = (), environment: Mapping[str, str] | None = None) -> None:
-        for peer_id in ids or self.ids:
-            arguments = ("kv", "run", "-c", self.config, peer_id)
-            process = self._stack.enter_context(started_command(*arguments, environment=environment))
-            self.running[peer_id] = PeerProcess(process)
+    command = (*ZMQRAFT, "kv", "run")
 
     def restart(self, peer_id: str, environment: Mapping[str, str] | None = None, **settings: Any) -> None:
         """Kill a peer, and start it with other settings."""
         if peer_id in self.running:
             self.kill(peer_id)
-        right = self.config
-        content = json.loads(right.read_text())
-        content["raft"].update(settings)
-        self.config = self.directory / "other.json"
-        self.config.write_text(json.dumps(content))
-        self.begin(peer_id, environment=environment)
-        self.running[peer_id].wait_ready()
-        self.config = right
+        self.configure(peer_id, **settings)
+        self.start(peer_id, env=environment)
 
     def status(self, peer_id: str) -> dict[str, Any]:
         with self.peer_client(peer_id) as client:
@@ -85,8 +76,7 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
 def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> None:
     patient = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterBytes": 10_000}}
-    with contextlib.ExitStack() as stack:
-        cluster = Stores(tmp_path, 3, stack, data=data, **patient)
+    with Stores(tmp_path, 3, data=data, **patient) as cluster:
         config = cluster.config
         cluster.start()
         client = cluster.client()
@@ -108,7 +98,7 @@ def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> No
         assert problems("-c", config) == {"consumer behind": []}
         client.forget_consumer("billing")
 
-        cluster.running[odd].process.send_signal(signal.SIGSTOP)
+        cluster.running[odd].send_signal(signal.SIGSTOP)
         assert problems("-c", config) == {"majority at risk": [odd], "frozen": [odd]}
         cluster.kill(odd)
         assert problems("-c", config) == {"majority at risk": [odd], "does not run": [odd]}
@@ -248,11 +238,10 @@ def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
 
 
 def test_old_members_that_come_back_after_a_recovery(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         with cluster.client() as client:
-            cluster.wait_until_all_have(client.request_update(None, b"data"))
+            cluster.wait_applied(client.request_update(None, b"data"))
         cluster.stop()
         assert run_command("recover", "-c", cluster.config, "-y", "2").returncode == 0
         cluster.start()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import shlex
 import stat
@@ -10,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command, running_peer
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
+from support.process import running_peer
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.loading import load_settings
@@ -85,8 +85,7 @@ def test_a_peer_joins(tmp_path: Path) -> None:
     config = tmp_path / "cluster.yaml"
     assert run_command("keys", "new", tmp_path / "keys/b", "--role", "peer").returncode == 0
     with running_peer(config, "a"), running_peer(config, "-b", second, "b") as new:
-        assert new.stderr is not None
-        (said,) = itertools.islice((line.decode() for line in new.stderr if b"--add" in line), 1)
+        said = new.wait_logged("--add")
         assert "b is not a member" in said
         *_, url = shlex.split(said)
         change = ("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "--add")
@@ -101,8 +100,7 @@ def test_a_peer_joins(tmp_path: Path) -> None:
         assert [(peer.id, peer.url) for peer in load_settings(config, id="b").peers][1:] == [("b", url)]
         assert run_command("config", "-c", config).stderr == b""
         assert run_command("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "-d", "b").returncode == 0
-        new.terminate()
-        new.wait()
+        new.stop()
         assert len(printed("info", "-c", config, "--timeout", str(WAIT_TIMEOUT_S)).splitlines()) == 2
         assert printed("update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), input=b"word")
 

@@ -9,16 +9,9 @@ from typing import Any
 
 import pytest
 
-from support.command import (
-    WAIT_TIMEOUT_S,
-    assert_fails_in_one_line,
-    free_ports,
-    run_command,
-    running_peer,
-    started_command,
-    write_config,
-)
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import SECRET, running_cluster
+from support.process import ZMQRAFT, Process, running_peer
 from zmqraft import Client, Replicated, new_request_id
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.offline import load_class
@@ -28,9 +21,8 @@ from zmqraft.server.runtime.offline import load_class
 def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     path = write_config(tmp_path_factory.mktemp("store"), [["1", url]], secret="store")
-    with started_command("kv", "run", "-c", path, "1") as process:
-        assert process.stdout is not None
-        assert process.stdout.readline().decode() == f"{url}\n"
+    with Process(*ZMQRAFT, "kv", "run", "-c", path, "1") as process:
+        assert process.readline() == url
         yield path
 
 
@@ -85,12 +77,11 @@ def test_scanning_and_watching(kv: Commands, config: Path) -> None:
         "scan/b",
     ]
     assert kv("watch", "scan/", "--count", "2") == b"%d\tscan/a\t1\n%d\tscan/b\t2\n" % (first, second)
-    with started_command("kv", "watch", "-c", config, "scan/a", "--json") as process:
-        assert process.stdout is not None
-        assert json.loads(process.stdout.readline()) == {"key": "scan/a", "revision": first, "data": "1"}
+    with Process(*ZMQRAFT, "kv", "watch", "-c", config, "scan/a", "--json") as process:
+        assert json.loads(process.readline()) == {"key": "scan/a", "revision": first, "data": "1"}
         last = int(kv("put", "scan/a", "2", "--ttl", "0.5"))
-        assert json.loads(process.stdout.readline()) == {"key": "scan/a", "revision": last, "data": "2"}
-        expired = json.loads(process.stdout.readline())
+        assert json.loads(process.readline()) == {"key": "scan/a", "revision": last, "data": "2"}
+        expired = json.loads(process.readline())
         assert expired == {"key": "scan/a", "revision": expired["revision"], "deleted": True}
 
 

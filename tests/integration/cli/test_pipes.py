@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import socket
 from collections.abc import Iterator
@@ -11,18 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from support.command import (
-    WAIT_TIMEOUT_S,
-    assert_fails_in_one_line,
-    free_ports,
-    printed,
-    run_command,
-    running_peer,
-    started_command,
-    started_shell_line,
-    write_config,
-)
+from support.command import assert_fails_in_one_line, free_ports, printed, run_command, write_config
 from support.local_cluster import wait_for
+from support.process import ZMQRAFT, Process, running_peer
 from zmqraft.protocol.request_id import new_request_id
 
 SECRET = "sésame"
@@ -103,55 +95,40 @@ def test_all_shows_what_no_client_wrote(config: Path) -> None:
 
 
 def test_an_index_comes_out_before_the_next_line_goes_in(config: Path) -> None:
-    with started_command("update", "-c", config) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
+    with Process(*ZMQRAFT, "update", "-c", config) as process:
         last = 0
-        for line in (b"one\n", b"two\n"):
-            process.stdin.write(line)
-            process.stdin.flush()
-            index = int(process.stdout.readline())
+        for line in ("one", "two"):
+            process.send(line)
+            index = int(process.readline())
             assert index > last
             last = index
         # An interrupt ends the command without a traceback.
-        process.send_signal(signal.SIGINT)
-        assert process.wait(WAIT_TIMEOUT_S) == 130
-        assert process.stderr is not None
-        assert process.stderr.read().strip() == b""
+        assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
 
 
 def test_a_subscriber_sees_an_update_as_it_comes(config: Path) -> None:
     (index,) = updated(config, b"before\n")
-    with started_command("subscribe", "-c", config, "--from", str(index)) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == b"before\n"
+    with Process(*ZMQRAFT, "subscribe", "-c", config, "--from", str(index)) as process:
+        assert process.readline() == "before"
         for line in (b"one\n", b"two\n"):
             updated(config, line)
-            assert process.stdout.readline() == line
-        process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-        assert process.returncode == 130
-        assert stderr.strip() == b""
+            assert process.readline() == line.decode().strip()
+        assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
 
 
 @pytest.mark.parametrize("command", ["update", "read", "subscribe"])
 def test_a_reader_that_goes_away_ends_the_command_quietly(config: Path, command: str) -> None:
     # This is more than fits into a pipe.
     updated(config, (b"x" * 999 + b"\n") * 500)
-    with started_command(command, "-c", config) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
+    reader, writer = os.pipe()
+    with Process(*ZMQRAFT, command, "-c", config, stdout=writer) as process:
+        os.close(writer)
+        process.send("x")
+        with open(reader, "rb") as output:
+            assert output.readline()
         if command == "update":
-            process.stdin.write(b"x\n")
-            process.stdin.flush()
-        assert process.stdout.readline()
-        process.stdout.close()
-        process.stdout = None
-        if command == "update":
-            process.stdin.write(b"x\n")
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-        assert stderr == b""
-        assert process.returncode == 141
+            process.send("x")
+        assert (process.finish(), process.log) == (141, [])
 
 
 def test_info_shows_every_peer(config: Path) -> None:
@@ -222,29 +199,26 @@ WITHOUT_STREAMS = [
 @pytest.mark.parametrize(("line", "status", "said"), WITHOUT_STREAMS, ids=[case[0] for case in WITHOUT_STREAMS])
 def test_a_stream_that_is_closed_or_full_is_no_traceback(config: Path, line: str, status: int, said: str) -> None:
     updated(config, b"x" * 100_000)
-    with started_shell_line(line.format(config=config)) as process:
-        stdout, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-    assert (process.returncode, stdout, stderr.decode()) == (status, b"", said)
+    with Process("sh", "-c", f"exec {shlex.join(ZMQRAFT)} " + line.format(config=config)) as process:
+        assert (process.finish(), process.output, process.log) == (status, [], said.splitlines())
 
 
 def test_help_whose_reader_has_gone_is_status_141() -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    with started_command("run", "--help", stdout=writer) as process:
+    with Process(*ZMQRAFT, "run", "--help", stdout=writer) as process:
         os.close(writer)
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-        assert (process.returncode, stderr) == (141, b"")
+        assert (process.finish(), process.log) == (141, [])
 
 
 def test_no_file_gets_the_number_of_a_closed_stream(tmp_path: Path) -> None:
     """Otherwise, a library that writes to standard error would write into the log."""
     (port,) = free_ports(1)
     path = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{port}"]])
-    with started_shell_line(f"run -c {path} a <&- >&- 2>&-") as process:
+    with Process("sh", "-c", f"exec {shlex.join(ZMQRAFT)} run -c {path} a <&- >&- 2>&-") as process:
         wait_for(lambda: is_listening(port), "the peer")
         opened = [os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)]
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(WAIT_TIMEOUT_S) == 0
+        assert process.stop() == 0
     assert opened == ["/dev/null"] * 3
 
 

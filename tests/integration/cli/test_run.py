@@ -14,17 +14,9 @@ from typing import Any
 
 import pytest
 
-from support.command import (
-    WAIT_TIMEOUT_S,
-    assert_fails_in_one_line,
-    free_ports,
-    run_command,
-    running_peer,
-    started_program,
-    stop,
-    write_config,
-)
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
+from support.process import Process, running_peer
 from zmqraft.cli.run import _watchdog, run_peer
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import CorruptionError
@@ -43,7 +35,7 @@ def one(tmp_path: Path) -> Path:
 def test_a_peer_says_its_url_and_closes_when_asked(one: Path, tmp_path: Path) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         with running_peer(one, "a") as process:
-            assert stop(process, number) == (0, b"")
+            assert (process.stop(number), process.log) == (0, [])
     FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap").close()
 
 
@@ -52,15 +44,15 @@ def test_systemd_hears_that_the_peer_is_ready_and_then_that_it_takes_its_turns(o
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(WAIT_TIMEOUT_S)
         environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "60000000"}
-        with running_peer(one, "a", environment=environment) as process:
+        with running_peer(one, "a", env=environment) as process:
             assert systemd.recv(100) == b"READY=1"
-            assert stop(process, signal.SIGTERM) == (0, b"")
-        with running_peer(one, "a", environment={**environment, "WATCHDOG_USEC": "200000"}) as process:
+            assert (process.stop(), process.log) == (0, [])
+        with running_peer(one, "a", env={**environment, "WATCHDOG_USEC": "200000"}) as process:
             while systemd.recv(100) != b"READY=1":
                 pass  # the watchdog also hears from a peer that starts
             assert [systemd.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
             # From here on nobody reads, so the peer may warn that it cannot send.
-            assert stop(process, signal.SIGTERM)[0] == 0
+            assert process.stop() == 0
 
 
 def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,12 +87,9 @@ def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: py
 @pytest.mark.parametrize("module", ["click", "zmqraft.server.runtime.builder"])
 def test_a_peer_closes_when_asked_while_it_loads_its_modules(one: Path, module: str) -> None:
     command = [sys.executable, "-X", "importtime", "-m", "zmqraft", "run", "-c", str(one), "a"]
-    with started_program(command) as process:
-        assert process.stderr is not None
-        while not process.stderr.readline().endswith(b" %s\n" % module.encode()):
-            assert process.poll() is None
-        status, _ = stop(process, signal.SIGTERM)
-    assert status == 0
+    with Process(*command) as process:
+        process.wait_until(lambda: any(line.endswith(f" {module}") for line in process.log), module)
+        assert process.stop() == 0
 
 
 def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
@@ -113,9 +102,8 @@ def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
             free.bind(("127.0.0.1", ports[0]))
         for port in ports[1:]:
             socket.create_connection(("127.0.0.1", port)).close()
-        status, stderr = stop(process, signal.SIGTERM)
-    assert status == 0
-    for line in stderr.splitlines():
+        assert process.stop() == 0
+    for line in process.log:
         assert {"time", "level", "logger", "message"} <= json.loads(line).keys()
     with build_peer(load_settings(config)):
         pass
@@ -129,10 +117,9 @@ def test_a_peer_that_cannot_write_any_more_ends_and_says_why(one: Path, tmp_path
         # From now on, writing fails with EFBIG, as it would with ENOSPC on a full disk.
         resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
         update = client.submit_update(b"does not")
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
-        assert process.returncode == 1
+        assert process.finish() == 1
         assert not update.done()
-    (line,) = stderr.decode().splitlines()
+    (line,) = process.log
     assert "CRITICAL zmqraft.server.runtime.peer: a: stopped: " in line
     assert str(tmp_path / "data/a") in line
     assert "File too large" in line

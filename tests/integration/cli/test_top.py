@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import pty
-import subprocess
 import sys
 from pathlib import Path
 
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, running_cluster, wait_for
+from support.process import Process
 from zmqraft.server import build_peer
 
 
@@ -45,8 +45,8 @@ def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         terminal, inside = pty.openpty()
         command = [sys.executable, "-m", "zmqraft", "top", "-u", peer.url, "-k", SECRET.decode()]
-        environment = {**os.environ, "TERM": "xterm", "COLUMNS": "150", "LINES": "50"}
-        with subprocess.Popen(command, stdin=inside, stdout=inside, stderr=inside, env=environment) as process:
+        environment = {"TERM": "xterm", "COLUMNS": "150", "LINES": "50"}
+        with Process(*command, stdin=inside, stdout=inside, stderr=inside, env=environment) as process:
             os.close(inside)
             seen = bytearray()
 
@@ -63,5 +63,4 @@ def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
                 os.write(terminal, b"q")
                 assert process.wait(WAIT_TIMEOUT_S) == 0
             finally:
-                process.kill()
                 os.close(terminal)

@@ -23,8 +23,7 @@ SUBSCRIBERS = 10
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    with contextlib.ExitStack() as stack:
-        running = ProcessCluster(tmp_path_factory.mktemp("cluster"), 3, stack)
+    with ProcessCluster(tmp_path_factory.mktemp("cluster"), 3) as running:
         running.start()
         yield running
 
@@ -69,12 +68,12 @@ async def kill_and_restart(client: Any, cluster: ProcessCluster) -> None:
 async def pause_and_resume(client: Any, cluster: ProcessCluster) -> None:
     """Pause the leader until there is another one, then let it continue while it still believes that it leads."""
     paused = await leader_id(client)
-    cluster.running[paused].process.send_signal(signal.SIGSTOP)
+    cluster.running[paused].send_signal(signal.SIGSTOP)
     try:
         while await leader_id(client) == paused:
             await asyncio.sleep(0.01)
     finally:
-        cluster.running[paused].process.send_signal(signal.SIGCONT)
+        cluster.running[paused].send_signal(signal.SIGCONT)
 
 
 @pytest.mark.parametrize("disturb", [kill_and_restart, pause_and_resume])
@@ -82,7 +81,7 @@ def test_no_update_is_lost_or_doubled_and_subscribers_see_them_all(
     clients: Clients, cluster: ProcessCluster, disturb: Any
 ) -> None:
     """Two clients write and others follow while the leader is lost."""
-    urls = list(cluster.urls.values())
+    urls = cluster.endpoints
 
     async def scenario() -> None:
         written: dict[bytes, int] = {}

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
-import signal
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 from support import totals
-from support.command import WAIT_TIMEOUT_S, run_command, started_program
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
-from support.process_cluster import PeerProcess, ProcessCluster
+from support.process_cluster import ProcessCluster
 
 BAD = b"not a number"
 
@@ -21,19 +18,16 @@ BAD = b"not a number"
 class TotalsCluster(ProcessCluster):
     """Peers whose state machine fails on everything that is not a number."""
 
-    def begin(self, *ids: str, prefix: Sequence[str] = ()) -> None:
-        for peer_id in ids or self.ids:
-            process = started_program([sys.executable, totals.__file__, str(self.config), peer_id])
-            self.running[peer_id] = PeerProcess(self._stack.enter_context(process))
+    command = (sys.executable, totals.__file__)
 
     def wait_until_a_majority_fails(self) -> list[str]:
         """Wait until two peers have ended by themselves, and stop the third. Return what each has logged."""
         peers = list(self.running.values())
         self.running.clear()
-        wait_for(lambda: sum(peer.process.poll() is not None for peer in peers) >= 2, "the end of a majority")
+        wait_for(lambda: sum(peer.poll() is not None for peer in peers) >= 2, "the end of a majority")
         for peer in peers:
-            peer.end(signal.SIGTERM)
-        return ["".join(peer.said) for peer in peers]
+            peer.stop()
+        return ["\n".join(peer.log) for peer in peers]
 
     def has_bad_entry(self, peer_id: str) -> bool:
         """Return whether the log of a stopped peer contains the bad entry."""
@@ -49,12 +43,11 @@ class TotalsCluster(ProcessCluster):
 
 
 def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = TotalsCluster(tmp_path, 3, stack)
+    with TotalsCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         updates = [client.submit_update(b"%d" % number) for number in range(1, 101)]
-        cluster.wait_until_all_have(max(update.result(WAIT_TIMEOUT_S) for update in updates))
+        cluster.wait_applied(max(update.result(WAIT_TIMEOUT_S) for update in updates))
         bad = client.submit_update(BAD)
         cluster.wait_until_a_majority_fails()
         named: set[str] = set()
@@ -76,6 +69,6 @@ def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Pat
         cluster.start()
         assert bad.result(WAIT_TIMEOUT_S) == int(index)
         last = client.request_update(None, b"1000")
-        cluster.wait_until_all_have(last)
+        cluster.wait_applied(last)
         assert cluster.states() == [[sum(range(101)) + 1000, last]] * 3
         cluster.stop()

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -15,7 +13,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from support.command import printed, run_command, running_peer, started_command
+from support.command import WAIT_TIMEOUT_S, printed, run_command
+from support.process import ZMQRAFT, Process, run_checked, running_peer
 
 SECRET, DATA = b"open sesame", b"confidential"
 _PORTS = range(8047, 8051)
@@ -27,9 +26,7 @@ _ALL_PROTOCOLS = 3
 def test_only_with_keys_traffic_is_secret(tmp_path: Path, has_keys: bool) -> None:
     captured = tmp_path / "captured"
     command = ["unshare", "--map-root-user", "--net", sys.executable, __file__, tmp_path, str(has_keys), captured]
-    path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
-    done = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    run_checked(*command, timeout=5 * WAIT_TIMEOUT_S)
     traffic = captured.read_bytes()
     assert (SECRET in traffic, DATA in traffic) == (not has_keys, not has_keys)
     assert (b"CURVE" in traffic) == has_keys
@@ -78,15 +75,14 @@ def use_cluster(directory: Path, has_keys: bool) -> None:
     with (
         running_peer(config, "a"),
         running_peer(config, "b"),
-        started_command("subscribe", "-c", config) as subscriber,
+        Process(*ZMQRAFT, "subscribe", "-c", config) as subscriber,
     ):
-        assert subscriber.stdout is not None
         for _ in range(2):
             printed("update", "-c", config, input=DATA)
-            assert subscriber.stdout.readline().strip() == DATA
+            assert subscriber.readline() == DATA.decode()
 
 
 if __name__ == "__main__":
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    run_checked("ip", "link", "set", "lo", "up")
     with recording(Path(sys.argv[3])):
         use_cluster(Path(sys.argv[1]), sys.argv[2] == "True")

@@ -9,7 +9,6 @@ lets each of the first 50 calls fail (default: some of them), and prints how lon
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import socket
@@ -52,18 +51,17 @@ def seconds_to_the_end(output: Path) -> float:
 def test_a_failed_sync(tmp_path: Path) -> None:
     acknowledged: dict[bytes, int] = {}
     took: list[float] = []
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 1, stack, indexFileCapacity=64)
+    with ProcessCluster(tmp_path, 1, indexFileCapacity=64) as cluster:
         for call, size in [*((call, 100) for call in CALLS), (12, LARGE)]:
             output = tmp_path / f"strace-{call}-{size}"
             cluster.begin("1", prefix=strace(call, output))
             peer = cluster.running.pop("1")
-            writer = Writer(list(cluster.urls.values()), size=size)
+            writer = Writer(cluster.endpoints, size=size)
             writer.start()
-            assert peer.end(None) == 1
+            assert peer.finish() == 1
             writer.stop()
             acknowledged |= writer.acknowledged
-            assert any("Input/output error" in line for line in peer.said), peer.said
+            assert peer.has_logged("Input/output error"), peer
             took.append(seconds_to_the_end(output))
             with socket.socket() as probe:
                 assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0

@@ -48,8 +48,7 @@ def refusal(client: ZmqRaftClient) -> str:
 
 @pytest.mark.loop_file_system
 def test_updates_are_refused_before_the_disk_is_full(tmp_path: Path) -> None:
-    with small_disk(tmp_path), contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 1, stack)
+    with small_disk(tmp_path), ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.client()
         client.request_update(None, b"there is room")
@@ -72,20 +71,19 @@ def test_updates_are_refused_before_the_disk_is_full(tmp_path: Path) -> None:
 @pytest.mark.loop_file_system
 def test_a_leader_without_room_hands_over_and_a_follower_comes_back_from_a_full_disk(tmp_path: Path) -> None:
     """The cluster accepts updates all the time, since two of three peers have space."""
-    with small_disk(tmp_path), contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with small_disk(tmp_path), ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         writer = Writer(cluster.urls.values(), size=50_000)
         writer.start()
         wait_for(lambda: len(writer.acknowledged) > 100, "updates")
         ballast = fill(tmp_path / "data/1", free_kib=0)
         full = cluster.running["1"]
-        wait_for(lambda: full.has_said("a disk is full"), "the full disk")
+        full.wait_logged("a disk is full")
         so_far = len(writer.acknowledged)
         wait_for(lambda: len(writer.acknowledged) >= so_far + 100 or writer.error, "updates without the full disk")
         ballast.unlink()
-        wait_for(lambda: full.has_said("there is room again; starting"), "the room")
+        full.wait_logged("there is room again; starting")
         writer.stop()
         last = cluster.client().request_update(None, b"there is room again")
-        assert full.process.poll() is None
+        assert full.poll() is None
         cluster.check_logs(last, writer.acknowledged)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -39,18 +38,17 @@ def dropped(client: ZmqRaftClient) -> Counter[str]:
 
 def test_idle_connections_do_not_stop_a_cluster(tmp_path: Path) -> None:
     """The connections use up all file descriptors of the peers, whose logs then need new files."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, indexFileCapacity=64)
+    with ProcessCluster(tmp_path, 3, indexFileCapacity=64) as cluster:
         cluster.start(prefix=FEW_DESCRIPTORS)
         client = cluster.client()
         client.request_update(None, b"before")
         for port in cluster.ports.values():
             for _ in range(DESCRIPTORS + 50):
-                stack.enter_context(socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S))
+                cluster.enter_context(socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S))
         # The second client needs a new connection.
         for each in (client, cluster.client()):
             assert len(list(each.request_updates(b"%d" % number for number in range(300)))) == 300
-        assert {peer_id: peer.process.poll() for peer_id, peer in cluster.running.items()} == dict.fromkeys("123")
+        assert {peer_id: peer.poll() for peer_id, peer in cluster.running.items()} == dict.fromkeys("123")
         wait_for(lambda: dropped(client)["too many connections"], "a count of the connections that were closed")
         cluster.stop()
 
@@ -59,13 +57,12 @@ def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) ->
     """They send nothing or nonsense instead of a handshake, or have unknown keys."""
     random = Random(1)
     greeting = b"\xff" + bytes(8) + b"\x7f\3\0CURVE".ljust(55, b"\0")
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 1, stack, has_keys=True)
+    with ProcessCluster(tmp_path, 1, has_keys=True) as cluster:
         cluster.start()
         port, worker = cluster.ports["1"], cluster.client()
-        context = stack.enter_context(zmq.Context())
+        context = cluster.enter_context(zmq.Context())
         for _ in range(STRANGERS):
-            stranger = stack.enter_context(context.socket(zmq.DEALER))
+            stranger = cluster.enter_context(context.socket(zmq.DEALER))
             stranger.linger = 0
             stranger.curve_publickey, stranger.curve_secretkey = zmq.curve_keypair()
             stranger.curve_serverkey = z85.encode(bytes.fromhex(Keys(cluster.keys / "1").public))
@@ -77,12 +74,12 @@ def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) ->
                 connection = socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)
                 connection.sendall((b"", greeting, greeting + random.randbytes(300))[number % 3])
                 if number % 3 == 0:
-                    stack.enter_context(connection)
+                    cluster.enter_context(connection)
                 else:
                     connection.close()
                 if number % 50 == 0:
                     worker.request_update(None, b"meanwhile")
-            return resident_kib(cluster.running["1"].process.pid)
+            return resident_kib(cluster.running["1"].pid)
 
         before = attack(300)
         assert attack(1200) - before < 16 * 1024
@@ -93,8 +90,7 @@ def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) ->
 @pytest.mark.parametrize("flood", FLOODS)
 def test_a_flood_harms_nobody(tmp_path: Path, flood: Callable[[str], Iterator[None]]) -> None:
     """Other clients are served, no peer needs much more memory, and the leader stays the same."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, electionTimeoutMin=3000, electionTimeoutMax=4000)
+    with ProcessCluster(tmp_path, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
         cluster.start()
         client = cluster.client()
         client.request_update(None, b"before")
@@ -104,7 +100,7 @@ def test_a_flood_harms_nobody(tmp_path: Path, flood: Callable[[str], Iterator[No
             return status["leaderId"], status["currentTerm"]
 
         def memory() -> list[int]:
-            return [resident_kib(peer.process.pid, peak=True) for peer in cluster.running.values()]
+            return [resident_kib(peer.pid, peak=True) for peer in cluster.running.values()]
 
         leader_before, memory_before = leader(), memory()
         for number, _ in enumerate(flood(cluster.urls[leader_before[0]])):

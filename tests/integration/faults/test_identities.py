@@ -41,7 +41,7 @@ class Peers:
         )
         return self._stack.enter_context(build_peer(load_settings(config, id=peer_id)))
 
-    def has_said(self, peer_id: str, text: str) -> bool:
+    def has_logged(self, peer_id: str, text: str) -> bool:
         messages = (record.getMessage() for record in self._log.records)
         return any(message.startswith(f"{peer_id}: ") and text in message for message in messages)
 
@@ -61,7 +61,7 @@ def test_clients_and_peers_stay_with_their_cluster(peers: Peers) -> None:
         client.request_update(None, b"first", timeout=WAIT_TIMEOUT_S)
         alone = peers.start("1", members="1", folder="alone")
         wait_for(lambda: alone.state == "leader", "the other cluster")
-        wait_for(lambda: any(peers.has_said(each, "another cluster") for each in "23"), "a warning of the others")
+        wait_for(lambda: any(peers.has_logged(each, "another cluster") for each in "23"), "a warning of the others")
         two.close()
         with pytest.raises(RequestTimeoutError):
             client.request_update(None, b"second", timeout=WRONG_S)
@@ -77,15 +77,15 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
     peers.start("2")
     peers.start("3", folder="other", secret="another")
     wait_for(
-        lambda: all(peers.has_said(each, "wrong secret") for each in "123"), "warnings of the peers that are asked"
+        lambda: all(peers.has_logged(each, "wrong secret") for each in "123"), "warnings of the peers that are asked"
     )
-    assert all(peers.has_said(each, "ignoring peer '3'") for each in "12")
+    assert all(peers.has_logged(each, "ignoring peer '3'") for each in "12")
     urls = (peers.urls["1"], peers.urls["2"])
     silent = [f"the peer at {url} accepts connections but does not respond" for url in urls]
     wait_for(lambda: any(text in caplog.text for text in silent), "a warning of the peer that asks")
     with ZmqRaftClient(urls[0], secret="another") as client:
         update = client.submit_update(b"x")
-        wait_for(lambda: peers.has_said("1", "ignoring a client, which has a wrong secret"), "a warning of its peer")
+        wait_for(lambda: peers.has_logged("1", "ignoring a client, which has a wrong secret"), "a warning of its peer")
 
         def warnings() -> list[str]:
             """Return the warnings of the client."""
@@ -111,6 +111,6 @@ def test_a_copy_of_a_data_directory(peers: Peers, tmp_path: Path) -> None:
     peers.start("3")
     peers.start("3", folder="copy", router={"bind": f"tcp://127.0.0.1:{free_ports(1)[0]}"})
     text = "two running processes say that they are peer '3'"
-    wait_for(lambda: any(peers.has_said(each, text) for each in "12"), "an error")
+    wait_for(lambda: any(peers.has_logged(each, text) for each in "12"), "an error")
     advice = run_command("doctor", "-u", peers.urls["1"], "-k", SECRET)
     assert b"Two processes run as 3, one on a copy of its data." in advice.stdout

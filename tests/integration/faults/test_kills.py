@@ -7,7 +7,6 @@ runs 200 rounds (default: 5). ``--seed`` determines the times.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from pathlib import Path
@@ -27,8 +26,7 @@ def test_kills_at_random_times(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     began = time.monotonic()
     kills = 0
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, indexFileCapacity=256)
+    with ProcessCluster(tmp_path, 3, indexFileCapacity=256) as cluster:
         cluster.start()
         writers = [Writer(cluster.urls.values(), number, together=1 + 49 * number) for number in range(WRITERS)]
         for writer in writers:

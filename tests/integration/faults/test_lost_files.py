@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import shutil
 from pathlib import Path
 
@@ -12,30 +11,29 @@ from support.process_cluster import ProcessCluster, Writer, check_entries
 
 def test_a_majority_whose_data_is_deleted_acknowledges_nothing_more(tmp_path: Path) -> None:
     """One peer loses its log, and another one all data."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         for _ in range(20):
             last = client.request_update(None, b"before")
-        cluster.wait_until_all_have(last)
+        cluster.wait_applied(last)
         shutil.rmtree(tmp_path / "data/1/log")
         shutil.rmtree(tmp_path / "data/2")
         writer = Writer(cluster.urls.values())
         writer.start()
         for peer_id in ("1", "2"):
             peer = cluster.running.pop(peer_id)
-            assert peer.end(None) == 1
-            assert peer.has_said("was deleted or replaced while it was in use"), peer.said
+            assert peer.finish() == 1
+            assert peer.has_logged("was deleted or replaced while it was in use"), peer
         # A supervisor would restart them. They must not come back empty and outvote the third peer.
         cluster.begin("1")
         peer = cluster.running.pop("1")
-        assert peer.end(None) != 0
-        assert peer.has_said("delete the whole data directory"), peer.said
+        assert peer.finish() != 0
+        assert peer.has_logged("delete the whole data directory"), peer
         shutil.rmtree(tmp_path / "data/1")
         cluster.start("1", "2")
         wait_for(
-            lambda: all(cluster.running[each].has_said("is recovering: waiting for a leader") for each in "12"),
+            lambda: all(cluster.running[each].has_logged("is recovering: waiting for a leader") for each in "12"),
             "both empty peers to wait",
         )
         writer.stop()

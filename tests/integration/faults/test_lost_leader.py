@@ -23,15 +23,14 @@ TIMEOUT_S = 20.0
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
 def test_no_client_waits_for_a_reply_of_the_lost_leader(tmp_path: Path, number: signal.Signals) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start("1", "2")
-        peer = stack.enter_context(build_peer(load_settings(cluster.config, id="3")))
+        peer = cluster.enter_context(build_peer(load_settings(cluster.config, id="3")))
         asyncio.run(_lose_leader(cluster, peer, number))
 
 
 async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Signals) -> None:
-    urls = list(cluster.urls.values())
+    urls = cluster.endpoints
     async with zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as client:
         with ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as blocking:
             await asyncio.wrap_future(peer.update(b"before"))
@@ -44,7 +43,7 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             await client.request_update(None, b"before")
             before = [client.counters.searches, blocking.counters.searches, embedded.counters.searches]
             assert peer.leader_id is not None
-            cluster.running[peer.leader_id].process.send_signal(number)
+            cluster.running[peer.leader_id].send_signal(number)
             await asyncio.gather(
                 client.request_update(None, b"after"),
                 asyncio.wrap_future(blocking.submit_update(b"after")),

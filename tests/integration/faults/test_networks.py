@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import Applications
+from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.namespaces import PORT, Connection, NamespaceNetwork
@@ -40,8 +40,8 @@ def network(stack: contextlib.ExitStack) -> NamespaceNetwork:
 
 
 @pytest.fixture
-def apps(tmp_path: Path, network: NamespaceNetwork, stack: contextlib.ExitStack) -> Applications:
-    return stack.enter_context(contextlib.closing(Applications(tmp_path, network)))
+def apps(tmp_path: Path, network: NamespaceNetwork, stack: contextlib.ExitStack) -> KeyValueCluster:
+    return stack.enter_context(KeyValueCluster(tmp_path, network))
 
 
 # --- names and addresses --------------------------------------------------------------------------------------------
@@ -49,21 +49,21 @@ def apps(tmp_path: Path, network: NamespaceNetwork, stack: contextlib.ExitStack)
 
 def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     network = NamespaceNetwork("abcde", stack)
-    apps = stack.enter_context(contextlib.closing(Applications(tmp_path, network, "abcde")))
-    apps.launch(*"abcde")
+    apps = stack.enter_context(KeyValueCluster(tmp_path, network, "abcde"))
+    apps.begin(*"abcde")
     leader, x, y, *rest = apps.settle()
     apps.kill(x)
     apps.kill(y)
     network.resolver.overrides.update({(node, y): network.address(y) for node in (leader, *rest)})
     network.swap(x, y)
-    apps.launch(x)
+    apps.begin(x)
     leader = next(node for node in apps.settle() if node != x)
     wait_for(network.resolver.served.total, "a query for the stale record")
 
     network.resolver.overrides.clear()
-    apps.launch(y)
+    apps.begin(y)
     apps.wait([y], "status()")
-    majority = apps.peers.keys() - {leader, x}
+    majority = apps.urls.keys() - {leader, x}
     cut = network.block([way for one in (leader, x) for other in majority for way in ((one, other), (other, one))])
     assert not apps.put(leader, "minority", timeout=2), "two of five peers committed a write"
     assert apps.put(y, "majority")
@@ -72,9 +72,9 @@ def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stac
 
 
 def test_a_silent_resolver_does_not_stall_established_connections(
-    network: NamespaceNetwork, apps: Applications
+    network: NamespaceNetwork, apps: KeyValueCluster
 ) -> None:
-    apps.launch(*NODES)
+    apps.begin(*NODES)
     *alive, gone = apps.settle()
     with network.resolver.outage(NODES):
         apps.kill(gone)
@@ -84,36 +84,36 @@ def test_a_silent_resolver_does_not_stall_established_connections(
         for _ in range(25):
             apps.settle()
             assert time.monotonic() < deadline
-    apps.launch(gone)
+    apps.begin(gone)
     apps.settle()
 
 
-def test_a_peer_whose_own_name_is_loopback_is_reachable(network: NamespaceNetwork, apps: Applications) -> None:
+def test_a_peer_whose_own_name_is_loopback_is_reachable(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     """Debian and Ubuntu resolve the machine's own name to 127.0.1.1."""
     network.resolver.overrides.update({(node, node): "127.0.1.1" for node in "abc"})
-    apps.launch(*"abc")
+    apps.begin(*"abc")
     apps.settle()
 
 
-def test_names_with_only_an_ipv6_address(network: NamespaceNetwork, apps: Applications) -> None:
+def test_names_with_only_an_ipv6_address(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     if not Path("/proc/net/if_inet6").exists():
         pytest.skip("this kernel has no IPv6")
     for number, node in enumerate(NODES, 1):
         network.run(node, "ip", "addr", "add", f"fd77::{number}/64", "dev", "eth0", "nodad")
         network.resolver.records[node] = f"fd77::{number}"
-    apps.launch(*NODES)
+    apps.begin(*NODES)
     apps.settle()
 
 
-def test_a_peer_behind_nat_does_not_need_its_public_address(network: NamespaceNetwork, apps: Applications) -> None:
+def test_a_peer_behind_nat_does_not_need_its_public_address(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     """The port is forwarded only for packets from outside: there is no hairpinning."""
     rule = f'type nat hook prerouting priority -100; iif "eth0" tcp dport {PORT} redirect to :9000;'
     for node in "abc":
         network.run(node, "nft", f"table ip nat {{ chain forwarded {{ {rule} }}; }}")
-    apps.launch(*"abc", bind="0.0.0.0:9000")
-    apps.launch("observer")
+    apps.begin(*"abc", bind="0.0.0.0:9000")
+    apps.begin("observer")
     apps.settle()
-    apps.wait(apps.processes, "peer.refresh() or peer.ready")
+    apps.wait(apps.running, "peer.refresh() or peer.ready")
 
 
 # --- firewalls that forget connections ------------------------------------------------------------------------------
@@ -133,9 +133,9 @@ def wait_until_closed(network: NamespaceNetwork, dead: set[Connection], timeout_
         time.sleep(0.2)
 
 
-def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:
+def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     """First those of one follower, while the leader keeps its quorum, and then all."""
-    apps.launch(*"abc")
+    apps.begin(*"abc")
     peers = apps.settle()
     for behind in ({peers[-1]}, set(peers)):
         dead = {each for each in connections_between(network, peers) if behind & {each.source, each.target}}
@@ -144,8 +144,8 @@ def test_busy_peers_replace_dead_connections(network: NamespaceNetwork, apps: Ap
         wait_until_closed(network, dead)
 
 
-def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps: Applications) -> None:
-    apps.launch(*"abc")
+def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+    apps.begin(*"abc")
     leader, *followers = apps.settle()
     dead = connections_between(network, followers)
     network.forget(dead)
@@ -155,9 +155,9 @@ def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps
 
 
 def test_observers_clients_and_subscribers_replace_dead_connections(
-    network: NamespaceNetwork, apps: Applications
+    network: NamespaceNetwork, apps: KeyValueCluster
 ) -> None:
-    apps.launch(*NODES)
+    apps.begin(*NODES)
     apps.settle()
     wait_for(lambda: any(each.target_port != PORT for each in network.connections("subscriber")), "a subscription")
     dead = network.connections(*USERS)
@@ -175,11 +175,11 @@ def test_observers_clients_and_subscribers_replace_dead_connections(
 
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_a_round_trip_of_150_ms(network: NamespaceNetwork, apps: Applications, has_keys: bool) -> None:
+def test_a_round_trip_of_150_ms(network: NamespaceNetwork, apps: KeyValueCluster, has_keys: bool) -> None:
     network.delay(0.15)
     if has_keys:
         apps.create_keys()
-    apps.launch(*NODES)
+    apps.begin(*NODES)
     leader, *_ = apps.settle()
     began = time.monotonic()
     assert apps.put(leader, "delayed")
@@ -188,7 +188,7 @@ def test_a_round_trip_of_150_ms(network: NamespaceNetwork, apps: Applications, h
     apps.settle()
 
 
-def assert_copies(apps: Applications, nodes: list[str], copies: int, transfer: Callable[[], None]) -> None:
+def assert_copies(apps: KeyValueCluster, nodes: list[str], copies: int, transfer: Callable[[], None]) -> None:
     """Check that some nodes receive a large value about ``copies`` times in total, without an election.
 
     A stalled machine also causes elections and retransmissions, so one good attempt out of five is enough.
@@ -208,7 +208,7 @@ def assert_copies(apps: Applications, nodes: list[str], copies: int, transfer: C
     pytest.fail(f"expected {copies} copies, but saw {', '.join(attempts)}")
 
 
-def put_large(apps: Applications, node: str) -> None:
+def put_large(apps: KeyValueCluster, node: str) -> None:
     """Write a value that cannot be compressed, and wait until all peers have it."""
     index = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {WAIT_TIMEOUT_S})")
     assert index, "the large value was not acknowledged"
@@ -217,12 +217,12 @@ def put_large(apps: Applications, node: str) -> None:
 
 @pytest.mark.parametrize(("writer", "copies"), [("leader", 2), ("follower", 3), ("client", 3)])
 def test_a_large_write_crosses_each_slow_link_once(
-    network: NamespaceNetwork, apps: Applications, stack: contextlib.ExitStack, writer: str, copies: int
+    network: NamespaceNetwork, apps: KeyValueCluster, stack: contextlib.ExitStack, writer: str, copies: int
 ) -> None:
     nodes = [*"abc", "client"] if writer == "client" else [*"abc"]
     for node in nodes:
         stack.enter_context(network.limited(node, RATE_KBIT))
-    apps.launch(*nodes)
+    apps.begin(*nodes)
 
     def write() -> None:
         leader, follower, _ = apps.settle()
@@ -231,20 +231,20 @@ def test_a_large_write_crosses_each_slow_link_once(
     assert_copies(apps, nodes, copies, write)
 
 
-def test_a_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: Applications) -> None:
-    apps.launch(*"abc", "observer", "subscriber")
+def test_a_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+    apps.begin(*"abc", "observer", "subscriber")
     with network.limited("observer", RATE_KBIT // 8), network.limited("subscriber", RATE_KBIT // 8):
         assert_copies(apps, ["observer", "subscriber"], 2, lambda: put_large(apps, "a"))
 
 
-def test_a_large_value_reaches_a_wiped_peer_once(network: NamespaceNetwork, apps: Applications) -> None:
-    apps.launch(*"abc")
+def test_a_large_value_reaches_a_wiped_peer_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+    apps.begin(*"abc")
     leader, _, node = apps.settle()
     put_large(apps, leader)
 
     def recover() -> None:
         apps.wipe(node)
-        apps.launch(node)
+        apps.begin(node)
         apps.wait([node], "'large' in kv")
 
     with network.limited(node, RATE_KBIT // 4):

@@ -2,49 +2,48 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from support.applications import Applications
+from support.applications import KeyValueCluster
 
 #: How long a write gets that must not be acknowledged. On a slow machine, the check is only weaker.
 REFUSED_S = 2.0
 
 
 @pytest.fixture
-def apps(tmp_path: Path) -> Iterator[Applications]:
-    with contextlib.closing(Applications(tmp_path)) as applications:
+def apps(tmp_path: Path) -> Iterator[KeyValueCluster]:
+    with KeyValueCluster(tmp_path) as applications:
         yield applications
 
 
-def test_a_wiped_peer_does_not_vote_until_it_has_recovered(apps: Applications) -> None:
-    apps.launch(*"abc")
+def test_a_wiped_peer_does_not_vote_until_it_has_recovered(apps: KeyValueCluster) -> None:
+    apps.begin(*"abc")
     apps.settle()
     apps.kill("c")
     assert apps.put("a", "seat", "sold")
     apps.kill("a")
     apps.wipe("b")
-    apps.launch("b", "c")
+    apps.begin("b", "c")
     apps.wait("bc", "status()")
     assert not apps.put("c", "other", timeout=REFUSED_S), "b and c elected a leader that lacks a committed write"
     apps.wait("b", "[status()['admission'][key] for key in ('state', 'waitingFor')] == ['recovering', ['a']]")
 
-    apps.launch("a")
+    apps.begin("a")
     apps.wait("abc", "status()['admission'] is None and kv.get('seat') == 'sold'")
     apps.kill("a")
     assert apps.put("b", "later")
 
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_editing_the_peer_list_grows_the_cluster(apps: Applications, has_keys: bool) -> None:
+def test_editing_the_peer_list_grows_the_cluster(apps: KeyValueCluster, has_keys: bool) -> None:
     if has_keys:
         apps.create_keys()
-    apps.launch("a", listed="a")
+    apps.begin("a", listed="a")
     assert apps.put("a", "seat", "sold")
-    apps.launch("b", "c")
+    apps.begin("b", "c")
     apps.wait("bc", "status()")
     # A learner may already forward writes to a, but b and c must not commit any by themselves.
     if apps.put("b", "early", timeout=REFUSED_S):
@@ -52,7 +51,7 @@ def test_editing_the_peer_list_grows_the_cluster(apps: Applications, has_keys: b
     assert apps.evaluate("a", "len(status()['peers'])") == 1
 
     apps.kill("a")
-    apps.launch("a")
+    apps.begin("a")
     apps.wait("abc", "len(status()['peers']) == 3 and kv.get('seat') == 'sold'")
     # The first round commits the joint configuration, which needs a. The second one follows the final configuration.
     apps.settle()

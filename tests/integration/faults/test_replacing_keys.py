@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from concurrent.futures import Future, wait
@@ -25,7 +24,7 @@ class Load(threading.Thread):
 
     def __init__(self, cluster: ProcessCluster, key: str) -> None:
         super().__init__(daemon=True)
-        urls = list(cluster.urls.values())
+        urls = cluster.endpoints
         self._client = ZmqRaftClient(
             urls, secret=SECRET, keys=cluster.keys / key, timeout=WAIT_TIMEOUT_S, heartbeat_interval=0.5
         )
@@ -92,8 +91,7 @@ def replace_key_of_peer(cluster: ProcessCluster, peer_id: str, admin: str) -> No
 
 
 def test_every_kind_of_key_is_replaced_under_load(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=True)
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         for name, role in {"admin": "admin", "new-admin": "admin", "new-writer": "writer"}.items():
             create_key(cluster.keys / name, role)
         cluster.start()
@@ -112,8 +110,7 @@ def test_every_kind_of_key_is_replaced_under_load(tmp_path: Path) -> None:
 def test_peers_move(tmp_path: Path) -> None:
     """First one of them, then the whole cluster, and then one moves back. They start at their new addresses before the
     cluster knows."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack, has_keys=True)
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         create_key(cluster.keys / "admin", "admin")
         cluster.start()
         ports = free_ports(4)
@@ -126,7 +123,7 @@ def test_peers_move(tmp_path: Path) -> None:
                 cluster.urls[peer_id] = cluster.urls[peer_id].replace(old, new)
                 cluster.config.write_text(cluster.config.read_text().replace(old, new))
             cluster.start(*moving)
-            assert all(cluster.running[peer_id].has_said("If the file is outdated, correct it") for peer_id in moving)
+            assert all(cluster.running[peer_id].has_logged("If the file is outdated, correct it") for peer_id in moving)
             info = run_command("info", "-c", cluster.config)
             assert info.returncode == 0, info
             assert [line[:1] for line in info.stdout.splitlines()] == [b"i", b"1", b"2", b"3"]

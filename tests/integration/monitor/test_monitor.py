@@ -21,8 +21,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft
-from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, write_config
 from support.local_cluster import RELAXED_TIMEOUTS, admitted, cluster_settings, running_cluster, wait_for
+from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft.monitor import PeerCollector
 from zmqraft.monitor import source as source_module

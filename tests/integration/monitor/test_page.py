@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from support.browser import CHROMIUM, Page, open_page
-from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, write_config
 from support.local_cluster import admitted, wait_for
+from support.process import Process, running_peer
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.server.config.loading import load_settings
 
@@ -40,7 +39,7 @@ def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
     )
     with contextlib.ExitStack() as stack:
 
-        def start(peer_id: str, *options: str) -> subprocess.Popen[bytes]:
+        def start(peer_id: str, *options: str) -> Process:
             return stack.enter_context(running_peer(config, *options, "--log-level=error", peer_id))
 
         peers = {peer_id: start(peer_id) for peer_id in "abc"}
@@ -56,8 +55,7 @@ def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
         page.wait_for(f"{leader} leads", "3 of 3 peers answer", urls[follower], "connections", "consumer billing")
         take_screenshots(page, "complete")
 
-        peers[leader].send_signal(signal.SIGKILL)
-        peers[leader].wait()
+        peers[leader].close()
         page.wait_for("gone", "2 of 3 peers answer", f"no heartbeat from {leader} for ")
         assert not page.text().startswith(f"{leader} leads")
         take_screenshots(page, "leader-killed")

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from support.abused import Abused
+from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S
 from support.journal import Journal
 from support.local_cluster import wait_for
-from support.programs import Programs
 from zmqraft import Client, KeyValue, Peer, new_request_id
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import RequestError
@@ -25,7 +25,7 @@ from zmqraft.replicated.replica import MAGIC, codec_for, encode_call
 ROOT = Path(__file__).parents[3]
 
 
-class Program(Programs):
+class Program(ScriptCluster):
     """One program, with a process for each peer."""
 
     def __init__(self, directory: Path, source: str) -> None:
@@ -41,7 +41,7 @@ time.time = lambda: clock() + {clock_ahead_s}
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-        self.start(name, "-W", "error", *(["-c", run] if clock_ahead_s else []), "program.py", name)
+        self.python(name, "-W", "error", *(["-c", run] if clock_ahead_s else []), "program.py", name)
 
     def change(self, constant: str, value: int) -> None:
         """Change the program for the processes that start from now on."""
@@ -58,7 +58,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 def test_calls_survive_the_death_of_any_peer(tmp_path: Path) -> None:
     """No call of the other peers fails, and each one takes effect once."""
     source = (ROOT / "tests/support/journal.py").read_text(encoding="utf-8")
-    with contextlib.closing(Program(tmp_path, source)) as journal:
+    with Program(tmp_path, source) as journal:
         for name in "abc":
             journal.run(name)
         for name in "abc":
@@ -79,7 +79,7 @@ def test_calls_survive_the_death_of_any_peer(tmp_path: Path) -> None:
 def test_the_first_program(tmp_path: Path) -> None:
     """Any peer can be killed and started again. No number is lost, or printed twice."""
     source = (ROOT / "examples/counter.py").read_text(encoding="utf-8").replace("sleep(1)", "sleep(0.1)")
-    with contextlib.closing(Program(tmp_path, source)) as counter:
+    with Program(tmp_path, source) as counter:
         counter.run("a")
         wait_for(lambda: counter.lines("a"), "a message")
         assert counter.lines("a")[0].startswith("a has started without data and is bootstrapping: waiting for b, c")
@@ -130,8 +130,8 @@ with Peer("a", peers, store, data_dir="data", secret="demo") as peer, Client(pee
 print("left")
 sys.stdin.read()
 """
-    with contextlib.closing(Program(tmp_path, source)) as programs:
-        programs.start("first", "program.py").wait(WAIT_TIMEOUT_S)
+    with Program(tmp_path, source) as programs:
+        programs.python("first", "program.py").wait(WAIT_TIMEOUT_S)
         programs.wait_for_lines("first", "left")
         errors = programs.lines("first")[:3]
         assert [error.split("; ")[1] for error in errors] == ["create one in this process, too False"] * 3
@@ -163,9 +163,9 @@ class AbusedCluster:
                 with contextlib.suppress(RequestError):
                     raft.transfer_leadership(name).result()
             elif leader is not None:
-                self.program.processes[leader].send_signal(signal.SIGSTOP)
+                self.program.running[leader].send_signal(signal.SIGSTOP)
                 wait_for(lambda leader=leader: raft.leader_id not in (leader, None), "another leader")
-                self.program.processes[leader].send_signal(signal.SIGCONT)
+                self.program.running[leader].send_signal(signal.SIGCONT)
 
     def check_equal(self) -> None:
         """Wait until all peers work and have the same state."""
@@ -183,7 +183,7 @@ class AbusedCluster:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AbusedCluster]:
     directory = tmp_path_factory.mktemp("abused")
     source = (ROOT / "tests/support/abused.py").read_text(encoding="utf-8")
-    with pytest.MonkeyPatch.context() as patch, contextlib.closing(Program(directory, source)) as programs:
+    with pytest.MonkeyPatch.context() as patch, Program(directory, source) as programs:
         patch.setattr(duties, "_CHECK_INTERVAL", 0.2)
         patch.setattr(duties, "_REBUILD_DELAY", 0.2)
         programs.run("a")
@@ -267,7 +267,7 @@ def test_a_clock_that_is_30_days_ahead(cluster: AbusedCluster) -> None:
 def test_a_blocked_event_loop(cluster: AbusedCluster) -> None:
     """The peer goes on leading, and the other programs do not have to wait for it."""
     cluster.let_lead("a")
-    cluster.program.processes["a"].send_signal(signal.SIGUSR1)
+    cluster.program.running["a"].send_signal(signal.SIGUSR1)
     wait_for(lambda: "blocked" in cluster.program.lines("a"), "the event loop")
     with Client(cluster.program.peers, secret="demo", timeout=WAIT_TIMEOUT_S) as client:
         assert client.apply(Abused.add) < cluster.peer.apply(cluster.abused.add) == client.query(Abused.total)

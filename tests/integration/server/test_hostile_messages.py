@@ -12,10 +12,10 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from support.command import WAIT_TIMEOUT_S, free_ports, running_peer, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, write_config
 from support.hostile import RawConnection, hostile_frame, hostile_messages
 from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, running_cluster, wait_for
-from support.process import resident_kib
+from support.process import resident_kib, running_peer
 from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber

@@ -5,10 +5,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
-import signal
 import threading
 import time
 from collections.abc import Sequence
@@ -77,13 +75,7 @@ def change(cluster: ProcessCluster, client: ZmqRaftClient, ids: str) -> None:
     """Change the members, and wait until all of them have the whole log."""
     client.request_config_update(None, [(peer_id, cluster.urls[peer_id]) for peer_id in ids])
     last = client.request_log_info().commit_index
-    for peer_id in ids:
-        wait_until_it_has(cluster, peer_id, last)
-
-
-def wait_until_it_has(cluster: ProcessCluster, peer_id: str, index: int) -> None:
-    with cluster.peer_client(peer_id) as client:
-        wait_for(lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).last_applied >= index, f"{index} on {peer_id}")
+    cluster.wait_applied(last, *ids)
 
 
 def report(what: str, writer: SteadyWriter) -> None:
@@ -97,10 +89,9 @@ def report(what: str, writer: SteadyWriter) -> None:
 def test_a_client_follows_the_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even if it knew only one peer, and that one dies before the client needs another one."""
     monkeypatch.setattr("zmqraft.client.io.base._MEMBERS_INTERVAL_S", 0.1)
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 1, stack)
+    with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
-        client = stack.enter_context(ZmqRaftClient(cluster.urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S))
+        client = cluster.enter_context(ZmqRaftClient(cluster.urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S))
         client.request_update(None, b"alone")
         cluster.join("2", "3")
         change(cluster, cluster.client(), "123")
@@ -111,12 +102,11 @@ def test_a_client_follows_the_members(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_a_new_peer_reads_large_updates(tmp_path: Path) -> None:
     """Members get them in appends, but a peer that is not a member yet gets them in replies."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 1, stack)
+    with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         index = cluster.client().request_update(None, bytes(2_000_000))
         cluster.join("2")
-        wait_until_it_has(cluster, "2", index)
+        cluster.wait_applied(index, "2")
         change(cluster, cluster.client(), "12")
 
 
@@ -125,11 +115,10 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
 
     No update is lost, and no client sees an error.
     """
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
-        writer = SteadyWriter(list(cluster.urls.values()))
+        writer = SteadyWriter(cluster.endpoints)
         writer.start()
         writer.wait_for_more()
         members = "123"
@@ -139,7 +128,7 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
             new = [peer_id for peer_id in ids if peer_id not in cluster.ids]
             cluster.join(*new)
             for peer_id in new:
-                wait_until_it_has(cluster, peer_id, client.request_log_info().commit_index)
+                cluster.wait_applied(client.request_log_info().commit_index, peer_id)
             change(cluster, client, ids)
             for peer_id in set(members) - set(ids):
                 cluster.stop(peer_id)
@@ -168,11 +157,10 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
 
 def test_a_leader_that_is_stopped_makes_way(tmp_path: Path) -> None:
     """After SIGTERM, another peer takes over at once, and clients are sent there."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
-        writer = SteadyWriter(list(cluster.urls.values()))
+        writer = SteadyWriter(cluster.endpoints)
         writer.start()
         for _ in range(2):
             writer.wait_for_more()
@@ -189,17 +177,15 @@ def test_a_leader_that_is_stopped_makes_way(tmp_path: Path) -> None:
 
 def test_a_peer_that_joins_is_killed_again_and_again(tmp_path: Path) -> None:
     """After each restart, it continues where it was."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         indexes = list(client.request_updates(b"%d" % number * 100 for number in range(5000)))
         cluster.join("4")
         for _ in range(3):
-            cluster.running.pop("4").end(signal.SIGKILL)
-            cluster.begin_joining("4")
-            cluster.running["4"].wait_ready()
-        wait_until_it_has(cluster, "4", indexes[-1])
+            cluster.kill("4")
+            cluster.start("4")
+        cluster.wait_applied(indexes[-1], "4")
         change(cluster, client, "1234")
         cluster.stop()
         assert cluster.entries("4")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
@@ -207,8 +193,7 @@ def test_a_peer_that_joins_is_killed_again_and_again(tmp_path: Path) -> None:
 
 def test_a_peer_that_was_replaced_with_all_others_starts_again(tmp_path: Path) -> None:
     """The old peer tells clients with the old configuration file who the members are now."""
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(tmp_path, 3, stack)
+    with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         cluster.join("4", "5", "6")
@@ -224,6 +209,5 @@ def test_a_peer_that_was_replaced_with_all_others_starts_again(tmp_path: Path) -
         assert knows()
         # A member also starts if its configuration file does not list it.
         cluster.stop("4")
-        cluster.begin_joining("4")
-        cluster.running["4"].wait_ready()
+        cluster.start("4")
         client.request_update(None, b"goes on")

@@ -43,8 +43,7 @@ def cluster_of(
     """
     data = (make_entry(index, 1, b"update %d " % index * 20) for index in range(2, updates + 2))
     entries = [LogEntry.checkpoint(1, 1), *data]
-    with contextlib.ExitStack() as stack:
-        cluster = ProcessCluster(directory, size, stack, indexFileCapacity=64, **settings)
+    with ProcessCluster(directory, size, indexFileCapacity=64, **settings) as cluster:
         for peer_id in cluster.ids:
             path = directory / "data" / peer_id
             with contextlib.closing(
@@ -63,9 +62,9 @@ def test_damaged_entries_come_from_the_others(tmp_path: Path) -> None:
         damage(cluster, "1", 5, 6, 7, 63, 64, 300, 499)
         cluster.start("2", "3", "1")
         process = cluster.running["1"]
-        wait_for(lambda: process.has_said("entries 499 to 499"), "the end of it")
-        assert process.has_said("it neither votes nor leads until")
-        assert process.has_said("entries 5 to 7 of ")
+        process.wait_logged("entries 499 to 499")
+        assert process.has_logged("it neither votes nor leads until")
+        assert process.has_logged("entries 5 to 7 of ")
         cluster.client().request_update(None, b"after that")
         cluster.stop()
         for peer_id in cluster.ids:
@@ -80,7 +79,7 @@ def test_a_damaged_peer_does_not_take_part(tmp_path: Path) -> None:
         cluster.begin("1")
         cluster.start("2")
         waiting = cluster.running["1"]
-        wait_for(lambda: waiting.has_said("fetching entries 50 to 50"), "the search")
+        waiting.wait_logged("fetching entries 50 to 50")
         with cluster.peer_client("2") as client:
             term = expected[-1].term
             wait_for(lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).term > term, "an election")
@@ -107,7 +106,7 @@ def test_entries_of_another_cluster_are_not_taken(tmp_path: Path) -> None:
         cluster.start("2", "3")
         cluster.begin("1")
         process = cluster.running["1"]
-        wait_for(lambda: process.has_said("ignoring a peer of another cluster"), "a refusal")
+        process.wait_logged("ignoring a peer of another cluster")
         cluster.stop("1")
         assert path.read_bytes() == content
 
@@ -122,8 +121,8 @@ def test_a_snapshot_comes_where_the_others_have_no_entries(tmp_path: Path) -> No
                 log.compact(snapshot)
         damage(cluster, "1", 5, 70, 71, 150)
         cluster.start("2", "3", "1")
-        assert cluster.running["1"].has_said("receiving its snapshot up to entry 120")
-        cluster.wait_until_all_have(cluster.client().request_update(None, b"after that"))
+        assert cluster.running["1"].has_logged("receiving its snapshot up to entry 120")
+        cluster.wait_applied(cluster.client().request_update(None, b"after that"))
         cluster.stop()
         with contextlib.closing(cluster.log("1")) as log:
             assert (log.first_index, log.snapshot.read(0, 100)) == (121, b"state at 120")
@@ -134,7 +133,7 @@ def test_a_snapshot_comes_where_the_others_have_no_entries(tmp_path: Path) -> No
         assert cluster.entries("1")[: len(expected) - 120] == expected[120:]
         # From now on, damage below the snapshot is ignored.
         cluster.start()
-        assert cluster.running["1"].has_said("ignored, because the entry is below the snapshot")
+        assert cluster.running["1"].has_logged("ignored, because the entry is below the snapshot")
         cluster.stop()
 
 
@@ -169,9 +168,9 @@ def test_damage_while_it_runs(tmp_path: Path) -> None:
         with cluster.client().request_entries(0, count=len(expected)) as entries:
             assert list(entries) == expected
         process = cluster.running[leader_id]
-        wait_for(lambda: process.has_said("entries 200 to 200"), "the end of it")
-        assert process.has_said("entry 200 of the log is damaged; restarting")
-        cluster.wait_until_all_have(cluster.client().request_update(None, b"and that"))
+        process.wait_logged("entries 200 to 200")
+        assert process.has_logged("entry 200 of the log is damaged; restarting")
+        cluster.wait_applied(cluster.client().request_update(None, b"and that"))
         cluster.stop()
         for peer_id in cluster.ids:
             assert cluster.entries(peer_id)[: len(expected)] == expected

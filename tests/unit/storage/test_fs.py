@@ -5,8 +5,6 @@ from __future__ import annotations
 import ast
 import errno
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +12,7 @@ import pytest
 import zmqraft.storage
 from support.file_systems import ProbeFileSystem
 from support.local_cluster import wait_for
-from support.process import run_python
+from support.process import PYTHON, Process, run_python
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, FileLog, OsFileSystem, is_disk_full, lock_directory
 from zmqraft.testing.simulator.disk import SimulatedDisk
@@ -190,19 +188,10 @@ def test_another_process_is_kept_out_until_the_first_ends(tmp_path: Path) -> Non
         "import sys; from zmqraft.storage import lock_directory; lock = lock_directory(sys.argv[1]);"
         "print('locked', flush=True); sys.stdin.read()"
     )
-    environment = {**os.environ, "PYTHONPATH": str(Path(zmqraft.storage.__path__[0]).parents[1])}
-    process = subprocess.Popen(
-        [sys.executable, "-c", code, str(tmp_path)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        env=environment,
-    )
-    with process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == b"locked\n"
+    with Process(*PYTHON, "-c", code, tmp_path) as process:
+        assert process.readline() == "locked"
         with pytest.raises(ConfigurationError, match="is in use by another process"):
             lock_directory(tmp_path)
-        process.kill()
     lock_directory(tmp_path).close()
 
 
