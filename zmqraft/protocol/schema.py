@@ -250,7 +250,7 @@ class Protocols:
         "SnapshotRequests",
         constants.SNAPSHOT_REQUESTS,
         "",
-        "snapshot_index:uint requests_forgotten_until:uint request_ids:bytes",
+        "snapshot_index:uint requests_forgotten_until:uint request_ids:bytes removed:string*",
     )
     #: Our own: a leader sends the commit index to one of our peers that has all entries up to there. No reply.
     COMMIT_NOTICE: Final = FramesProtocol(

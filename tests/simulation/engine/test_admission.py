@@ -290,6 +290,22 @@ class TestGrowth:
         cluster.change("1234")
         cluster.run_until(lambda: removed.role == "follower")
 
+    def test_admitted_learner_learns_of_removals_from_snapshot(self) -> None:
+        """It no longer polls, and the snapshot replaces the CONFIG entries. As a leader, it would undo the removal."""
+        cluster, (*members, removed) = running(4)
+        learner = cluster.add("5", "1234")
+        learner.start()
+        cluster.run_until(lambda: learner.running.raft.is_admitted)
+        cluster.crash(learner.id)
+        cluster.change(peer.id for peer in members)
+        index = cluster.commit(b"second")
+        cluster.run(1.0)
+        for peer in members:
+            peer.compact(index)
+        learner.start()
+        cluster.run_until(lambda: learner.log.snapshot.index == index)
+        assert learner.running.raft.removed == {removed.id}
+
     def test_joins_while_member_is_down(self) -> None:
         """The change is requested before the new peer runs, and a quorum will need that peer."""
         cluster, (leader, _, dead) = running()

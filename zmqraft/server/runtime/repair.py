@@ -26,6 +26,7 @@ from zmqraft.errors import ClosedError, CorruptionError, OutOfOrderError, Storag
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.failure import describe
@@ -193,7 +194,9 @@ class _Repair:
         configuration = (peers_index, peers) if is_known else None
         requests = None
         if commit_index is not None:
-            index, *requests = client.request(Protocols.SNAPSHOT_REQUESTS)
+            index, *requests, removed = client.request(Protocols.SNAPSHOT_REQUESTS)
+            record = AdmissionRecord.decode(self._state.admission)
+            self._state.update_admission(replace(record, removed=sorted({*record.removed, *removed})).encode())
             if index != chunk.index:
                 raise OutOfOrderError(f"the request ids are those of the snapshot up to entry {index}")
         return begin_snapshot(self._settings.data, self._state, chunk.index, chunk.term, configuration, requests)

@@ -555,7 +555,8 @@ class ClientRequests:
         index = self._log.snapshot.index
         in_full = len(self._log.request_index) <= _SENT_IDS_MAX
         requests = requests_up_to(self._log, index, in_full=in_full)
-        self._reply(identity, message_id, Protocols.SNAPSHOT_REQUESTS.encode_response(index, *requests))
+        response = Protocols.SNAPSHOT_REQUESTS.encode_response(index, *requests, sorted(self._raft.removed))
+        self._reply(identity, message_id, response)
 
     # --- time -------------------------------------------------------------------------------------------------------
 
