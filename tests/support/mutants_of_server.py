@@ -127,7 +127,7 @@ SERVER = (
         "42",
         changed(
             IncomingSnapshot,
-            "_take",
+            "_write",
             "context = parse_context(bytes(self._context))",
             "parsed = parse_context(bytes(self._context))\n"
             "            context = SnapshotContext(parsed.peers, parsed.peers_index)",
@@ -233,7 +233,7 @@ SERVER = (
         "a repeated chunk of a snapshot is written twice",
         "24",
         both(
-            changed(IncomingSnapshot, "take", "if chunk.offset != self._offset:", "if False:"),
+            changed(IncomingSnapshot, "receive", "if chunk.offset != self.offset:", "if False:"),
             changed(InboundRpcs, "_handle", "if key == self._last[0]:", "if False:"),
         ),
         f"{_INSTALL}::test_duplicate_chunk_is_idempotent",

@@ -110,7 +110,7 @@ def test_a_copy_of_a_data_directory(peers: Peers, tmp_path: Path) -> None:
     shutil.copytree(tmp_path / "data/3", tmp_path / "copy/data/3")
     peers.start("3")
     peers.start("3", folder="copy", router={"bind": f"tcp://127.0.0.1:{free_ports(1)[0]}"})
-    text = "two running processes say that they are peer '3'"
+    text = "two processes are running as peer '3'"
     wait_for(lambda: any(peers.has_logged(each, text) for each in "12"), "an error")
     advice = run_command("doctor", "-u", peers.urls["1"], "-k", SECRET)
     assert b"Two processes run as 3, one on a copy of its data." in advice.stdout

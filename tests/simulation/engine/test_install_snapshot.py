@@ -441,7 +441,7 @@ class TestOutgoing:
         sent = []
         for reply in replies:
             sent.append(protocol.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6:9])
-            if outgoing.answered(1, reply):
+            if outgoing.acknowledge(1, reply):
                 assert reply is replies[-1]
                 break
         return sent
@@ -476,37 +476,37 @@ class TestOutgoing:
 
     def test_pipelines_two_chunks(self) -> None:
         outgoing = self.own(2)
-        assert not outgoing.answered(1, 4)
+        assert not outgoing.acknowledge(1, 4)
         assert self.next_offset(outgoing) == 8
-        assert not outgoing.answered(2, 12)
+        assert not outgoing.acknowledge(2, 12)
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
     def test_lost_chunk_invalidates_later_chunks(self) -> None:
         """The reply to the second chunk says that the peer has nothing of the first."""
         outgoing = self.own(2)
-        assert not outgoing.answered(2, 0)
+        assert not outgoing.acknowledge(2, 0)
         assert self.next_offset(outgoing) == 0
         outgoing = self.own(3)
-        assert not outgoing.answered(1, 4)
-        assert not outgoing.answered(1, 4)
+        assert not outgoing.acknowledge(1, 4)
+        assert not outgoing.acknowledge(1, 4)
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 4
 
     def test_resumes_at_acknowledged_offset_after_loss(self) -> None:
         outgoing = self.own(3)
-        outgoing.answered(1, None)
+        outgoing.acknowledge(1, None)
         outgoing.lost()
         assert self.next_offset(outgoing) == 4
 
     def test_excess_acknowledgement_violates_invariant(self) -> None:
         for count in (0, 3):
             with pytest.raises(InvariantError, match="only 2 were outstanding"):
-                self.own(2).answered(count, 8)
+                self.own(2).acknowledge(count, 8)
 
     def test_reply_may_acknowledge_later_chunk(self) -> None:
         outgoing = self.own(2)
-        assert not outgoing.answered(1, 8)
+        assert not outgoing.acknowledge(1, 8)
         assert outgoing.is_in_flight
         assert self.next_offset(outgoing) == 8
 
@@ -515,17 +515,17 @@ class TestOutgoing:
         outgoing = self.own(3)
         outgoing.lost()
         assert self.next_offset(outgoing) == 0
-        assert not outgoing.answered(1, 12)
+        assert not outgoing.acknowledge(1, 12)
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 12
 
     def test_resets_follower_with_unsent_data(self) -> None:
         """The peer has 12 bytes, but this leader has sent only 8, so the others come from somewhere else."""
         outgoing = self.own(2)
-        assert not outgoing.answered(1, 12)
+        assert not outgoing.acknowledge(1, 12)
         request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 21, bytes(1))
-        assert not outgoing.answered(1, 1)
+        assert not outgoing.acknowledge(1, 1)
         request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 20, bytes(4))
 
@@ -534,4 +534,4 @@ class TestOutgoing:
         assert outgoing.has_more
         outgoing.next_chunk(4, SECRET, "2", 1)
         assert not outgoing.has_more
-        assert outgoing.answered(1, None)
+        assert outgoing.acknowledge(1, None)

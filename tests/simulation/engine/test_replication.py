@@ -399,11 +399,11 @@ class TestLinks:
         assert link.resend(0.06) == ([b"\1", b"?"], entries)
         assert link.deadline == pytest.approx(0.11)
         assert link.acknowledged_by(b"\1") == 1
-        link.give_up()
+        link.abandon_requests()
         assert link.acknowledged_by(b"\1") == 0
         assert link.deadline == math.inf
         assert link.request([b"?"], None, 0.05, 0.0)[0][0] == b"\2"
-        link._numbers = count(2**24 - 1)
+        link._message_ids = count(2**24 - 1)
         for expected in (b"\xff\xff\xff", b"\0", b"\1"):
             assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
 

@@ -212,7 +212,7 @@ def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> Non
     leader = cluster.leader()
     # The ids of the last minute are always remembered.
     assert 500 < len(leader.log.request_index) < 700
-    assert "request ids are remembered for 6" in caplog.text
+    assert "request ids are retained for 6" in caplog.text
     assert caplog.text.count("requestIdCacheMax") == 1
     cluster.update(leader.id, b"data", first)
     cluster.run(0.1)
@@ -227,7 +227,7 @@ def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> Non
 
 @pytest.mark.parametrize(
     ("age", "reason"),
-    [(HOUR * 9, "too old, or the clock of the client is behind"), (-HOUR, "the clock of the client is ahead")],
+    [(HOUR * 9, "too old, or the client's clock is behind"), (-HOUR, "the client's clock is ahead")],
 )
 def test_logs_which_clock_is_wrong(
     cluster: VirtualCluster, caplog: pytest.LogCaptureFixture, age: float, reason: str
@@ -237,7 +237,7 @@ def test_logs_which_clock_is_wrong(
         request_id = cluster.update(cluster.leader().id, b"data", new_request_id(cluster.wall - age))
         cluster.run(0.1)
         assert cluster.result(request_id) == REFUSED
-    (record,) = [record for record in caplog.records if "refused an update" in record.getMessage()]
+    (record,) = [record for record in caplog.records if "rejected an update" in record.getMessage()]
     assert record.levelno == logging.WARNING
     assert reason in record.getMessage()
 

@@ -15,7 +15,7 @@ from zmqraft.core.raft import Raft
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, change_to
 from zmqraft.server.engine.peers.identities import Identities, Rejection
-from zmqraft.server.engine.peers.polling import RECENT, Poller, Report
+from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, Report
 
 __all__ = ["Promotion"]
 
@@ -99,7 +99,7 @@ class Promotion:
         copied = {id: each.copied_size for id, each in reports.items() if id in missing and not each.is_caught_up}
         if change is not self._change or copied != self._copied:
             self._change, self._copied, self._progress_at = change, copied, now
-        responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + RECENT / 2}
+        responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + REPORT_TTL / 2}
         if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
             # A member that recovers may be waiting for this very change, if it removes a dead one.
             return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()

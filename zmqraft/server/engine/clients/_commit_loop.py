@@ -1,8 +1,8 @@
-"""The hot path for updates on a leader, and for every message on the ROUTER socket. The pure twin of commit_loop.pyx.
+"""The hot path for updates on the leader and for all messages on the ROUTER socket. Fallback for commit_loop.pyx.
 
-See docs/protocol.md, "Updates". Updates that are new to the leader, which is nearly every update, are handled here:
-from the frames to an entry in the batch of this turn, and later from the index of the entry to the reply. All other
-messages are returned as frames. At most one client waits for an index, the last one that has asked.
+New updates, which are nearly all updates, are handled here: from frames to an entry in the current batch, and later
+from the entry's index to the reply. All other messages are returned as frames. At most one client waits for an index:
+the one that sent the request last. See docs/protocol.md, "Updates".
 
 Import this module through `zmqraft.server.engine.clients.commit_loop`.
 """
@@ -25,31 +25,30 @@ from zmqraft.protocol.schema import Protocols
 _APPEND_FRAMES = 9
 #: Identity, message id, type, secret.
 _HEAD_FRAMES = 4
-#: The same and the id of the sender, if that is a peer.
-_STRANGER_FRAMES = 5
-#: A message with many updates has a table of them and their data behind its head.
+#: The same, plus the sender's id if it is a peer.
+_UNAUTHENTICATED_FRAMES = 5
+#: A batch of updates adds an offset table and a data frame to the header.
 _UPDATES_FRAMES = 6
-#: The table has this many bytes for each update.
+#: Bytes per update in the offset table.
 _TABLE_ITEM_SIZE = 4
-#: `Intake.drain` returns at most this many messages from senders that do not know the secret. It only counts further
-#: ones, which are a flood.
-_STRANGERS_MAX = 16
-#: `Intake.drain` returns early once it has this many messages that it did not take, or this many bytes of them.
+#: `Intake.drain` returns at most this many unauthenticated messages. The rest are counted as a flood.
+_UNAUTHENTICATED_MAX = 16
+#: `Intake.drain` returns early after this many unconsumed messages, or this many bytes of them.
 _OTHERS_MAX = 1024
 _OTHERS_SIZE_MAX = 16 * 1024 * 1024
-#: Every frame counts as at least this many bytes, the size of the smallest log entry, so that empty ones are not free.
+#: The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
 _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
-#: `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot hold up heartbeats. The
-#: compiled twin skips more in that time.
+#: `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats. The
+#: compiled module skips more in the same time.
 _SKIPPED_FRAMES_MAX = 16 * 1024
-#: How many connections `Intake` knows.
-_MET_MAX = 1024
+#: Capacity of the cache of authenticated connections.
+_SEEN_MAX = 1024
 _encode = Protocols.REQUEST_UPDATE.encode_response
 _ACCEPTED = _encode(True)
 
 
 class ReplyQueue:
-    """Replies on their way to the ROUTER socket, in order."""
+    """A FIFO queue of replies for the ROUTER socket."""
 
     def __init__(self) -> None:
         self._replies: list[tuple[Sequence[bytes], EntryBatch | None]] = []
@@ -75,10 +74,10 @@ class ReplyQueue:
         socket: zmq.Socket[bytes],
         send: Callable[[zmq.Socket[bytes], Sequence[bytes], EntryBatch | None], object],
     ) -> None:
-        """Send all replies, using ``send`` for those that are not about updates.
+        """Send all replies. Those that are not update acknowledgments go through ``send``.
 
-        ``send`` takes the arguments of `send_message`. Replies are dropped if the client is gone, or if there is no
-        room for them because the client does not read.
+        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
+        the high-water mark.
         """
         for frames, entries in self._replies:
             send(socket, frames, entries)
@@ -86,21 +85,21 @@ class ReplyQueue:
 
 
 class WaitingUpdates:
-    """The clients that wait for their update to be applied, by the index of its entry."""
+    """The clients that wait for their update to be applied, by entry index."""
 
     def __init__(self) -> None:
         # By index: identity, request id, size.
         self._clients: dict[int, tuple[bytes, bytes, int]] = {}
-        #: The total size that was given to `add` for the waiting updates, in bytes.
+        #: The total size of the pending updates, in bytes.
         self.size = 0
 
     def __len__(self) -> int:
         return len(self._clients)
 
     def add(self, index: int, identity: bytes, request_id: bytes, size: int) -> None:
-        """Let a client wait for the entry at ``index``, which has ``size`` bytes.
+        """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces the client that waited for this index before, but the first size still counts.
+        It replaces any earlier client for this index, but the original size is kept.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -111,7 +110,7 @@ class WaitingUpdates:
         self._clients[index] = (identity, request_id, size)
 
     def applied(self, first: int, last: int, replies: ReplyQueue) -> None:
-        """Answer the clients that wait for an index from ``first`` to ``last``, because these entries are applied."""
+        """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
         for index in self._between(first, last):
             identity, request_id, size = self._clients.pop(index)
             self.size -= size
@@ -119,10 +118,7 @@ class WaitingUpdates:
                 replies.append([identity, request_id, *_encode(True, index)])
 
     def accepted(self, first: int, last: int, replies: ReplyQueue) -> None:
-        """Tell the clients that wait for an index from ``first`` to ``last`` that their updates are accepted.
-
-        They keep waiting for the final reply.
-        """
+        """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
         for index in self._between(first, last):
             if self._clients[index][0] != NOBODY:
                 replies.append([*self._clients[index][:2], *_ACCEPTED])
@@ -134,7 +130,7 @@ class WaitingUpdates:
         return sorted(index for index in self._clients if first <= index <= last)
 
     def refuse_all(self, refusal: Sequence[bytes], replies: ReplyQueue) -> None:
-        """Send ``refusal`` to all waiting clients, in the order of their indexes, and forget them."""
+        """Send ``refusal`` to all waiting clients in index order, and remove them."""
         for _, (identity, request_id, _) in sorted(self._clients.items()):
             if identity != NOBODY:
                 replies.append([identity, request_id, *refusal])
@@ -143,10 +139,11 @@ class WaitingUpdates:
 
 
 class Intake:
-    """Reads the messages from the ROUTER socket, and collects a leader's new updates between `open` and `close`.
+    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
 
-    Each new update becomes the next entry of a batch, and its client waits for it. `ClientRequests` decides which
-    updates are new. To save time, the compiled twin also finds out by itself, for those that are certainly new.
+    Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
+    decides which updates are new. As an optimization, the compiled module consumes updates that are certainly new
+    itself, using ``find_request``, which returns the log index of a request id or None.
     """
 
     def __init__(
@@ -156,7 +153,6 @@ class Intake:
         waiting: WaitingUpdates,
         find_request: Callable[[bytes], int | None],
     ) -> None:
-        """``find_request`` returns the log index of a request id, or None if the id is new."""
         self._secret = secret
         self._waiting = waiting
         self._builder = BatchBuilder()
@@ -165,16 +161,15 @@ class Intake:
         self._first_index = 1
         #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
         self.is_skipping = False
-        #: How many messages of a flood the last call of `drain` has dropped, and the descriptor of a connection that
-        #: they came from, or -1.
+        #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their
+        #: connections, or -1.
         self.flood_count = 0
         self.flood_source = -1
-        #: The identities and descriptors of the connections from which the last call of `drain` has got the secret for
-        #: the first time. Some may be here again.
+        #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A
+        #: connection may be reported more than once.
         self.newcomers: list[tuple[bytes, int]] = []
-        self._met: set[bytes] = set()
-        #: The messages that the last call of `drain` has refused: the key of each sender, the number of frames, and the
-        #: first three of them.
+        self._seen: set[bytes] = set()
+        #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
         self.denied: list[tuple[str, int, list[bytes]]] = []
 
     def open(
@@ -187,37 +182,38 @@ class Intake:
         room_count: int,
         room_size: int,
     ) -> None:
-        """Collect updates as the leader of ``term``. The next entry gets ``first_index``.
+        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``.
 
-        Earlier updates that `take` has not returned yet are kept if the term and the index still fit.
+        Updates that `take` has not returned yet are kept if the term and index are unchanged.
 
-        The other arguments are for `offer`. An update is certainly new only if the time in its request id is between
-        the two times, in seconds since the epoch, both excluded. At most ``room_count`` updates are taken, and none
-        after their data has reached ``room_size`` bytes.
+        The other arguments limit `offer`. An update is certainly new only if the timestamp of its request id is
+        strictly between the two Unix times. At most ``room_count`` updates are consumed, and none once their data has
+        reached ``room_size`` bytes.
         """
         if (term, first_index) != (self._term, self._first_index):
             self.close()
         self._term, self._first_index = term, first_index
 
     def close(self) -> None:
-        """Take no more updates, and drop those that `take` has not returned yet."""
+        """Stop collecting updates, and drop those that `take` has not returned yet."""
         self.take()
 
     def find(self, request_id: bytes) -> int | None:
-        """Return the index that an update of this turn will get, or None."""
+        """Return the index of an update in the current batch, or None."""
         return self._ids.get(request_id)
 
     def offer(self, frames: Sequence[bytes]) -> bool:
-        """Take a message if its updates are certainly new and there is room for them. Return whether it was taken.
+        """Consume a message if its updates are certainly new and within the limits. Return whether it was consumed.
 
-        Only the compiled twin takes any. If it takes only some updates of a message, it returns False.
+        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
         return False
 
     def add(self, identity: bytes, request_id: bytes, data: bytes) -> None:
-        """Make a new update the next entry, and let its client wait.
+        """Append a new update to the batch, and register its client.
 
-        Raises LocalProtocolError, and changes nothing, if the id has the wrong size or there is no data.
+        Raises:
+            LocalProtocolError: The id has the wrong size, or the data is empty. No state has changed.
         """
         if len(request_id) != REQUEST_ID_SIZE or not data:
             raise LocalProtocolError(
@@ -245,22 +241,21 @@ class Intake:
         size_max: int,
         allows: Callable[[str, bytes, int], bool] | None = None,
     ) -> list[tuple[list[bytes], EntryBatch | None]]:
-        """Read messages that have arrived, and `offer` each. Return those that were not taken.
+        """Read the available messages and `offer` each. Return those that were not consumed.
 
-        Stops after ``count_max`` messages, where one with many updates counts as many, or once 1024 were not taken, or
-        16 MiB of them. The entries of an AppendEntries are returned as a batch with first index 0,
-        after the other frames. If one of the entries is malformed, the message is returned as frames only.
+        Stops after ``count_max`` messages, counting each update of a batch, or after 1024 unconsumed messages or 16 MiB
+        of them. The entries of an AppendEntries are returned separately, as a batch with first index 0. If an entry is
+        malformed, the whole message is returned as frames.
 
-        A message with a wrong secret is cut off after its fifth frame, and a message of more than ``size_max`` bytes
-        after its identity. Each call skips only a limited number of frames, so skipping the rest of a message may take
-        several calls (`is_skipping`). Of the messages without the secret, only the first 16 are returned; the others
-        count as a flood.
+        A message with a wrong secret is truncated after its fifth frame, and one larger than ``size_max`` bytes after
+        its identity. Each call skips a limited number of frames, so discarding the rest may take several calls
+        (`is_skipping`). Only the first 16 unauthenticated messages are returned; the rest count as a flood.
 
-        If connections have keys, ``allows`` returns whether a message is allowed, given the key of its sender, its type
-        and the number of its frames (at most 9). The others are in `denied`.
+        If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
+        frame count (at most 9). Rejected messages are listed in `denied`.
         """
         others: list[tuple[list[bytes], EntryBatch | None]] = []
-        others_size, skippable, strangers = 0, _SKIPPED_FRAMES_MAX, 0
+        others_size, skippable, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
         self.flood_count, self.flood_source = 0, -1
         self.denied, self.newcomers = [], []
         while count_max > 0 and len(others) < _OTHERS_MAX and others_size < _OTHERS_SIZE_MAX:
@@ -278,23 +273,23 @@ class Intake:
             count_max -= 1
             while len(frames) < _APPEND_FRAMES and socket.getsockopt(zmq.RCVMORE):
                 frames.append(socket.recv())
-            knows_secret = len(frames) >= _HEAD_FRAMES and hmac.compare_digest(frames[3], self._secret)
-            if not knows_secret:
-                strangers += 1
-                del frames[_STRANGER_FRAMES:]
-                if strangers > _STRANGERS_MAX:
+            has_secret = len(frames) >= _HEAD_FRAMES and hmac.compare_digest(frames[3], self._secret)
+            if not has_secret:
+                unauthenticated += 1
+                del frames[_UNAUTHENTICATED_FRAMES:]
+                if unauthenticated > _UNAUTHENTICATED_MAX:
                     self.flood_count += 1
                     self.flood_source = source_of(first)
                     continue
             else:
-                self._meet(first)
+                self._note_connection(first)
                 if allows is not None and not allows(key := key_of(first), frames[2], len(frames)):
                     self.denied.append((key, len(frames), frames[:3]))
                     continue
-            if knows_secret and frames[2] == UPDATES and len(frames) >= _UPDATES_FRAMES:
+            if has_secret and frames[2] == UPDATES and len(frames) >= _UPDATES_FRAMES:
                 count_max -= len(frames[_HEAD_FRAMES]) // _TABLE_ITEM_SIZE
             size = sum(map(_cost, frames))
-            while knows_secret and size <= size_max and socket.getsockopt(zmq.RCVMORE):
+            while has_secret and size <= size_max and socket.getsockopt(zmq.RCVMORE):
                 frames.append(socket.recv())
                 size += _cost(frames[-1])
             others_size += size
@@ -302,17 +297,17 @@ class Intake:
         return others
 
     def forget_connections(self) -> None:
-        """Report each connection in `newcomers` again when it sends the next complete message."""
-        self._met.clear()
+        """Clear the connection cache, so that each connection is reported in `newcomers` again."""
+        self._seen.clear()
 
-    def _meet(self, identity: zmq.Frame) -> None:
-        """Note the connection of a message with the secret in `newcomers`, unless it was noted before."""
+    def _note_connection(self, identity: zmq.Frame) -> None:
+        """Report an authenticated connection in `newcomers`, unless it is cached."""
         name = identity.bytes
-        # libzmq's own names begin with a zero, and no other connection gets the same one.
-        if name[:1] != b"\0" or name not in self._met:
-            if len(self._met) == _MET_MAX:
-                self._met.clear()
-            self._met.add(name)
+        # Identities generated by libzmq start with a zero byte and are never reused.
+        if name[:1] != b"\0" or name not in self._seen:
+            if len(self._seen) == _SEEN_MAX:
+                self._seen.clear()
+            self._seen.add(name)
             self.newcomers.append((name, source_of(identity)))
 
 

@@ -1,4 +1,4 @@
-"""The hot path for updates on a leader, compiled or in Python; see `zmqraft.server.engine.clients._commit_loop`."""
+"""Selects the compiled commit loop or its pure-Python fallback, `zmqraft.server.engine.clients._commit_loop`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Handles ConfigUpdate requests, with which clients change the members of the cluster, one change at a time.
+"""Handles ConfigUpdate requests, which change the cluster membership one change at a time.
 
-ConsumerUpdate requests, which say what entries a program still needs, change the same configuration.
+ConsumerUpdate requests, which pin the entries that a consumer still needs, modify the same configuration.
 
-See docs/protocol.md, "Membership change", and section 6 of the paper. A client hears of success when the final
-configuration is committed and applied, not when the change begins.
+A change is acknowledged only after the final configuration is committed and applied. See docs/protocol.md, "Membership
+change", and the Raft paper, §6.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from zmqraft import constants
 from zmqraft.core.configuration import ClusterConfiguration
@@ -20,10 +19,10 @@ from zmqraft.errors import ConfigurationError, RemoteProtocolError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key
 
-#: How often waiting clients are told that the change goes on, in seconds. They turn to another peer after 500 ms.
+#: Seconds between "accepted" replies to waiting clients, which otherwise fail over after 500 ms.
 _ACCEPT_INTERVAL = 0.2
 
-#: At most this many consumers, with names of at most this many characters.
+#: Limits on the number of consumers and on the length of their names.
 _CONSUMERS_MAX = 100
 _NAME_SIZE_MAX = 100
 
@@ -31,7 +30,7 @@ _Route = tuple[bytes, bytes]
 
 
 class ChangeRefusedError(Exception):
-    """A new list of peers that is refused. ``name`` is the name that zmq-raft gives to such an error."""
+    """A configuration change was rejected. ``name`` is the JavaScript error name that zmq-raft would use."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -40,16 +39,23 @@ class ChangeRefusedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ConfigChange:
-    """A configuration to append, with the id of the request for it."""
+    """A configuration to append, and the id of the request that proposed it."""
 
     configuration: ClusterConfiguration
     request_id: bytes
 
 
-def change_to(current: ClusterConfiguration, value: object) -> ClusterConfiguration:
-    """Return the joint configuration that leads from ``current`` to ``value``, the list of peers in a request.
+def check_request_id(request_id: bytes) -> None:
+    """Raise `RemoteProtocolError` if a request id has the wrong size."""
+    if len(request_id) != constants.REQUEST_ID_SIZE:
+        raise RemoteProtocolError(f"a request id must have {constants.REQUEST_ID_SIZE} bytes, not {len(request_id)}")
 
-    Raises ChangeRefusedError if the change is not allowed, with the names and messages of zmq-raft.
+
+def change_to(current: ClusterConfiguration, value: object) -> ClusterConfiguration:
+    """Return the joint configuration from ``current`` to ``value``, the peer list of a request.
+
+    Raises:
+        ChangeRefusedError: The change is not allowed. Names and messages match those of zmq-raft.
     """
     if not isinstance(value, (list, tuple)):
         raise ChangeRefusedError("TypeError", "peers must be an array")
@@ -63,15 +69,15 @@ def change_to(current: ClusterConfiguration, value: object) -> ClusterConfigurat
     urls = dict(current.peers)
     replaced = 0
     for peer_id, url in peers:
-        place, key = split_key(url)
-        # A member can get a key, or another one. Then its url may change, too.
-        if (urls.get(peer_id, url) != url and not key) or ids.get(place, peer_id) != peer_id:
+        address, key = split_key(url)
+        # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
+        if (urls.get(peer_id, url) != url and not key) or ids.get(address, peer_id) != peer_id:
             raise ChangeRefusedError("AssertionError", "new peers must be consistent with current configuration")
         if not key and _has_keys((*current.peers, *peers)):
             raise ChangeRefusedError("Error", f"{url} needs the public key of the peer, like the others: {url}?key=...")
         replaced += split_key(urls.get(peer_id, ""))[1] not in ("", key)
     if replaced > 1:
-        # Members that miss the change would know no peer from which they could hear of it.
+        # A member that misses the change might be left with no peer that it can authenticate.
         raise ChangeRefusedError("Error", "only one member at a time can get another key")
     if urls == dict(peers):
         raise ChangeRefusedError("Error", "no change in cluster membership")
@@ -83,9 +89,10 @@ def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
 
 
 def consumer_change(current: ClusterConfiguration, name: str, index: int | None) -> ClusterConfiguration:
-    """Return the configuration after a consumer has asked for the entries after an index, or for none.
+    """Return the configuration in which a consumer pins the entries after ``index``, or is removed for None.
 
-    Raises ChangeRefusedError if the request is not valid.
+    Raises:
+        ChangeRefusedError: The name is invalid, or there are too many consumers.
     """
     if not 0 < len(name) <= _NAME_SIZE_MAX:
         raise ChangeRefusedError("Error", f"the name of a consumer must have 1 to {_NAME_SIZE_MAX} characters")
@@ -113,7 +120,16 @@ def _peer_of(item: object) -> tuple[str, str]:
 
 
 class ConfigUpdates:
-    """Handles the ConfigUpdate requests to one peer."""
+    """The pending configuration change of one peer, and the clients that wait for it.
+
+    Args:
+        raft: The Raft core.
+        find_request: Returns the log index of a request id, or None.
+        is_acceptable: Returns whether the timestamp of a new request id is within the accepted window.
+        reply: Queues a reply, given the client's identity, the message id and the frames.
+        last_applied: Returns the index of the last applied entry.
+        zmq_raft_members: Returns the members that may run zmq-raft.
+    """
 
     def __init__(
         self,
@@ -124,9 +140,6 @@ class ConfigUpdates:
         last_applied: Callable[[], int],
         zmq_raft_members: Callable[[], list[str]],
     ) -> None:
-        """``find_request`` returns the log index of a request id, or None. ``is_acceptable`` returns whether the time
-        in a new request id is neither too old nor too far in the future. ``zmq_raft_members`` are those that may run
-        zmq-raft."""
         self._raft = raft
         self._find_request = find_request
         self._is_acceptable = is_acceptable
@@ -134,35 +147,34 @@ class ConfigUpdates:
         self._last_applied = last_applied
         self._zmq_raft_members = zmq_raft_members
         self._pending: ConfigChange | None = None
-        # The waiting clients by request id, of the pending change or of one that is in the log.
+        # The clients that wait for the pending change or an appended one, by request id.
         self._waiting: dict[bytes, _Route] = {}
-        #: When `tick` has something to do.
+        #: The time at which `tick` must be called.
         self.deadline = math.inf
 
     def request(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a ConfigUpdate message, whose ``frames`` begin with the type. Raises RemoteProtocolError."""
-        value: Any
+        """Handle a ConfigUpdate whose ``frames`` start with the type. Raises `RemoteProtocolError` if malformed."""
         _, _, value = Protocols.CONFIG_UPDATE.decode_request(frames)
 
         def change() -> ClusterConfiguration:
             current = self._raft.configuration
             configuration = change_to(current, value)
             if _has_keys(configuration.peers) and not _has_keys(current.peers):
-                self._check_all_ours("keys")
+                self._require_zmqraft_members("keys")
             return configuration
 
         self._request(identity, request_id, change, now)
 
-    def _check_all_ours(self, what: str) -> None:
-        if foreign := self._zmq_raft_members():
-            raise ChangeRefusedError("Error", f"{' and '.join(foreign)} may run zmq-raft, which does not know {what}")
+    def _require_zmqraft_members(self, feature: str) -> None:
+        if ids := self._zmq_raft_members():
+            raise ChangeRefusedError("Error", f"{' and '.join(ids)} may run zmq-raft, which does not know {feature}")
 
     def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a ConsumerUpdate message. Raises RemoteProtocolError."""
+        """Handle a ConsumerUpdate. Raises `RemoteProtocolError` if malformed."""
         _, _, name, index = Protocols.CONSUMER_UPDATE.decode_request(frames)
 
         def change() -> ClusterConfiguration:
-            self._check_all_ours("consumers")
+            self._require_zmqraft_members("consumers")
             return consumer_change(self._raft.configuration, name, index)
 
         self._request(identity, request_id, change, now)
@@ -170,25 +182,22 @@ class ConfigUpdates:
     def _request(
         self, identity: bytes, request_id: bytes, make_change: Callable[[], ClusterConfiguration], now: float
     ) -> None:
-        if len(request_id) != constants.REQUEST_ID_SIZE:
-            raise RemoteProtocolError(
-                f"a request id must have {constants.REQUEST_ID_SIZE} bytes, not {len(request_id)}"
-            )
+        check_request_id(request_id)
         raft = self._raft
         if not raft.is_leader:
-            self._answer((identity, request_id), constants.CONFIG_NOT_LEADER, raft.known_leader_id)
+            self._respond((identity, request_id), constants.CONFIG_NOT_LEADER, raft.known_leader_id)
         elif self._is_pending(request_id) or self._find_request(request_id) is not None:
             self._wait((identity, request_id), now)
         elif not self._is_acceptable(request_id):
-            self._answer((identity, request_id), constants.CONFIG_EXPIRED)
+            self._respond((identity, request_id), constants.CONFIG_EXPIRED)
         else:
             try:
                 change = make_change()
             except ChangeRefusedError as error:
-                self._refuse((identity, request_id), error)
+                self._reject((identity, request_id), error)
                 return
             if self._pending is not None or raft.is_changing:
-                self._answer((identity, request_id), constants.CONFIG_IN_PROGRESS)
+                self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
                 return
             self._pending = ConfigChange(change, request_id)
             self._wait((identity, request_id), now)
@@ -196,29 +205,29 @@ class ConfigUpdates:
     def _is_pending(self, request_id: bytes) -> bool:
         return self._pending is not None and self._pending.request_id == request_id
 
-    def _answer(self, route: _Route, status: int, *value: object) -> None:
+    def _respond(self, route: _Route, status: int, *value: object) -> None:
         self._reply(*route, Protocols.CONFIG_UPDATE.encode_response(status, *value))
 
-    def _refuse(self, route: _Route, error: ChangeRefusedError) -> None:
-        self._answer(route, constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
+    def _reject(self, route: _Route, error: ChangeRefusedError) -> None:
+        self._respond(route, constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
 
     def _wait(self, route: _Route, now: float) -> None:
-        """Answer at once if the change is done, else let the client wait for `tick`."""
+        """Reply immediately if the change is complete, otherwise register the client for `tick`."""
         if (index := self._done_index(route[1])) is not None:
-            self._answer(route, constants.CONFIG_ACCEPTED, index)
+            self._respond(route, constants.CONFIG_ACCEPTED, index)
             return
         if route[1] not in self._waiting:
-            self._answer(route, constants.CONFIG_ACCEPTED)
+            self._respond(route, constants.CONFIG_ACCEPTED)
         self._waiting[route[1]] = route
         self.deadline = min(self.deadline, now + _ACCEPT_INTERVAL)
 
     @property
     def pending(self) -> ClusterConfiguration | None:
-        """The configuration that a client has asked for, until it is appended."""
+        """The requested configuration, until it is appended."""
         return None if self._pending is None else self._pending.configuration
 
     def take(self, may_begin: Callable[[ClusterConfiguration, float], bool], now: float) -> ConfigChange | None:
-        """Return the pending change once ``may_begin`` agrees. If that raises ChangeRefusedError, tell the client."""
+        """Return the pending change once ``may_begin`` allows it. If that raises `ChangeRefusedError`, reject it."""
         pending = self._pending
         if pending is None:
             return None
@@ -226,15 +235,15 @@ class ConfigUpdates:
             if not may_begin(pending.configuration, now):
                 return None
         except ChangeRefusedError as error:
-            self._refuse(self._waiting.pop(pending.request_id), error)
+            self._reject(self._waiting.pop(pending.request_id), error)
             pending = None
         self._pending = None
         return pending
 
     def _done_index(self, request_id: bytes) -> int | None:
-        """Return the index of the entry with this request id if the request is done, else None.
+        """Return the index of the entry with this request id if the request is complete, otherwise None.
 
-        An update is done when it is applied. A change is done when its final configuration is committed and applied.
+        An update is complete when it is applied, a change when its final configuration is committed and applied.
         """
         index = None if self._is_pending(request_id) else self._find_request(request_id)
         if index is None:
@@ -245,22 +254,22 @@ class ConfigUpdates:
         return index if index <= done_until else None
 
     def tick(self, now: float) -> None:
-        """Answer the clients whose change is done, and tell the others from time to time that it goes on."""
+        """Acknowledge completed changes, and send periodic "accepted" replies for the others."""
         for request_id, route in list(self._waiting.items()):
             if (index := self._done_index(request_id)) is not None:
                 del self._waiting[request_id]
-                self._answer(route, constants.CONFIG_ACCEPTED, index)
+                self._respond(route, constants.CONFIG_ACCEPTED, index)
             elif now >= self.deadline:
-                self._answer(route, constants.CONFIG_ACCEPTED)
+                self._respond(route, constants.CONFIG_ACCEPTED)
         if not self._waiting:
             self.deadline = math.inf
         elif now >= self.deadline:
             self.deadline = now + _ACCEPT_INTERVAL
 
     def leadership_lost(self) -> None:
-        """Refuse all waiting clients, with the new leader's id if known. They ask there with the same request id."""
+        """Redirect all waiting clients to the new leader, if known. They retry there with the same request id."""
         self._pending = None
         for route in self._waiting.values():
-            self._answer(route, constants.CONFIG_NOT_LEADER, self._raft.known_leader_id)
+            self._respond(route, constants.CONFIG_NOT_LEADER, self._raft.known_leader_id)
         self._waiting.clear()
         self.deadline = math.inf

@@ -1,8 +1,7 @@
 """Serves the streams of entries and snapshot chunks that clients read with RequestEntries.
 
-See docs/protocol.md, "RequestEntries". Only the leader serves them. At most a few replies of a stream are
-unacknowledged. Clients never acknowledge the last reply, so a stream also waits while its client has too many unread
-replies.
+Only the leader serves streams. Each has a small window of unacknowledged replies. Clients never acknowledge the last
+reply, so a stream also pauses while its client has too many unread replies. See docs/protocol.md, "RequestEntries".
 """
 
 from __future__ import annotations
@@ -25,40 +24,39 @@ from zmqraft.protocol.packing import pack
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 
-#: The first frames of a reply, and the entries in the frames after them.
+#: The header frames of a reply, and the entries that follow them.
 Reply = tuple[list[bytes], "EntryBatch | None"]
-#: The most streams of one connection. Further ones are ignored.
+#: Requests for further streams on one connection are ignored.
 STREAMS_PER_CONNECTION_MAX = 64
-#: How much larger replies with packed entries are than others. Each reply costs as much as hundreds of packed entries.
+#: Size multiplier for packed replies. The overhead of one reply equals that of hundreds of packed entries.
 _PACKED_FACTOR = 4
-#: Once replies with this many bytes are made in a turn, further ones wait for the next turn. Otherwise, a busy machine
-#: could take longer for all of them than the followers wait for a heartbeat.
+#: Bytes of replies per loop iteration. Without a limit, a busy machine could delay heartbeats until followers time out.
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
-#: How often streams that wait for their client to read try again, in seconds.
+#: Seconds between attempts to resume streams that are paused by backpressure.
 _RESUME_INTERVAL = 0.01
 
 #: (socket identity, message id)
 Route = tuple[bytes, bytes]
-#: What an acknowledgement says: (previous index, snapshot offset).
+#: The position in an acknowledgment: (previous index, snapshot offset).
 Position = tuple[int, "int | None"]
 
 
 @dataclass(slots=True)
 class _Stream:
-    """One stream. ``previous_index`` is the last index sent; ``until`` the last one to send."""
+    """The state of one stream. ``previous_index`` is the last index sent, and ``until`` the last index to send."""
 
     previous_index: int
     until: int
     remaining: int | None
     expires_at: float
-    #: Whether the client takes packed entries.
+    #: Whether the client accepts packed entries.
     packs: bool
     #: The snapshot that is being sent, and the offset of its next chunk.
     snapshot: SnapshotBase | None = None
     offset: int = 0
-    #: The expected acknowledgements, oldest first.
+    #: The expected acknowledgments, oldest first.
     unacknowledged: deque[Position] = field(default_factory=deque)
-    #: False: the next reply waits for every acknowledgement (after the last chunk, and after an oversized entry).
+    #: False after the last chunk and after an oversized entry: the next reply then waits for all acknowledgments.
     pipelined: bool = True
     finished: bool = False
 
@@ -79,8 +77,8 @@ class EntryStreams:
         self._streams: dict[Route, _Stream] = {}
         #: The number of streams of each connection, by socket identity.
         self._counts: Counter[bytes] = Counter()
-        # Streams that wait for their client to read, or for the next turn, and when they try again.
-        self._waiting: dict[Route, None] = {}
+        # The streams paused by backpressure or the per-iteration limit, and when to resume them.
+        self._paused: dict[Route, None] = {}
         self._resume_at = math.inf
 
     def __len__(self) -> int:
@@ -97,14 +95,14 @@ class EntryStreams:
         *,
         packs: bool = False,
     ) -> Iterator[Reply]:
-        """Handle a RequestEntries message: a new stream, an acknowledgement, or the end of a stream (count 0)."""
+        """Handle a RequestEntries message, which opens a stream, acknowledges a reply, or cancels (count 0)."""
         if count == 0:
             self._remove(route)
             return
         stream = self._streams.get(route)
         if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == (previous_index, offset):
             stream.unacknowledged.popleft()
-            self._keep(route, stream, now)
+            self._renew(route, stream, now)
         else:
             self._remove(route)
             if len(self._streams) >= self._streams_max or self._counts[route[0]] >= STREAMS_PER_CONNECTION_MAX:
@@ -116,29 +114,29 @@ class EntryStreams:
             self._streams[route] = stream
             self._counts[route[0]] += 1
         if now >= self._resume_at:
-            # Others have waited for this turn. `resume` lets them go first.
-            self._waiting[route] = None
+            # For fairness, queue behind the paused streams that `resume` continues in this iteration.
+            self._paused[route] = None
         else:
             yield from self._pump(route, stream, now)
 
-    def _keep(self, route: Route, stream: _Stream, now: float) -> None:
-        # Move it to the end, so that the streams stay in the order of their expiry.
+    def _renew(self, route: Route, stream: _Stream, now: float) -> None:
+        # Reinsert the stream to keep the dict ordered by expiry.
         self._streams[route] = self._streams.pop(route)
         stream.expires_at = now + self._ttl
 
     def resume(self, now: float) -> Iterator[Reply]:
-        """Continue the streams that have waited for their client to read, or for this turn, if there is room now."""
+        """Continue the paused streams as far as capacity allows."""
         if now < self._resume_at:
             return
-        waiting, self._waiting, self._resume_at = self._waiting, {}, math.inf
-        for route in waiting:
+        paused, self._paused, self._resume_at = self._paused, {}, math.inf
+        for route in paused:
             stream = self._streams.get(route)
             if stream is not None:
-                self._keep(route, stream, now)
+                self._renew(route, stream, now)
                 yield from self._pump(route, stream, now)
 
     def expire(self, now: float) -> None:
-        """Drop the streams whose clients have not acknowledged anything for too long."""
+        """Drop the streams whose TTL has passed without an acknowledgment."""
         while self._streams:
             route, stream = next(iter(self._streams.items()))
             if stream.expires_at > now:
@@ -154,19 +152,19 @@ class EntryStreams:
             del self._counts[identity]
 
     def next_deadline(self) -> float:
-        """When `resume` or `expire` has something to do."""
+        """Return when `resume` or `expire` must be called."""
         expires_at = next(iter(self._streams.values())).expires_at if self._streams else math.inf
         return min(expires_at, self._resume_at)
 
     def refuse_all(self, leader_id: str | None) -> Iterator[list[bytes]]:
-        """End all streams, because this peer no longer leads."""
+        """End all streams with a redirect, because this peer is no longer the leader."""
         refusal = Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_NOT_LEADER, leader_id)
         for route, stream in self._streams.items():
             if not stream.finished:
                 yield [*route, *refusal]
         self._streams.clear()
         self._counts.clear()
-        self._waiting.clear()
+        self._paused.clear()
         self._resume_at = math.inf
 
     # --- sending ----------------------------------------------------------------------------------------------------
@@ -178,10 +176,10 @@ class EntryStreams:
         stream.offset = min(offset, stream.snapshot.size)
 
     def _pump(self, route: Route, stream: _Stream, now: float) -> Iterator[Reply]:
-        """Send as much as the acknowledgements so far allow, while the client has room."""
+        """Yield replies until the window is full or backpressure pauses the stream."""
         while not stream.finished:
             if stream.snapshot is not None:
-                if len(stream.unacknowledged) >= self._snapshot_pipelines or self._must_wait(route, now):
+                if len(stream.unacknowledged) >= self._snapshot_pipelines or self._maybe_pause(route, now):
                     return
                 frames = self._next_chunk(stream, stream.snapshot)
                 self._unread.count(route[0], len(frames[-1]))
@@ -194,7 +192,7 @@ class EntryStreams:
                 self._start_snapshot(stream, 0)
                 continue
             pipelines = self._pipelines if stream.pipelined else 1
-            if len(stream.unacknowledged) >= pipelines or self._must_wait(route, now):
+            if len(stream.unacknowledged) >= pipelines or self._maybe_pause(route, now):
                 return
             frames, entries = self._next_entries(stream)
             if entries is not None:
@@ -205,12 +203,12 @@ class EntryStreams:
         if not stream.unacknowledged:
             self._remove(route)
 
-    def _must_wait(self, route: Route, now: float) -> bool:
-        is_long_turn = self._unread.pending_size >= ITERATION_SIZE_MAX
-        if not is_long_turn and self._unread.has_capacity(route[0]):
+    def _maybe_pause(self, route: Route, now: float) -> bool:
+        is_over_budget = self._unread.pending_size >= ITERATION_SIZE_MAX
+        if not is_over_budget and self._unread.has_capacity(route[0]):
             return False
-        self._waiting[route] = None
-        self._resume_at = min(self._resume_at, now if is_long_turn else now + _RESUME_INTERVAL)
+        self._paused[route] = None
+        self._resume_at = min(self._resume_at, now if is_over_budget else now + _RESUME_INTERVAL)
         return True
 
     def _next_chunk(self, stream: _Stream, snapshot: SnapshotBase) -> list[bytes]:

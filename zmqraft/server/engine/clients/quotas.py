@@ -1,4 +1,4 @@
-"""Keeps a single client from using all the room that a leader has for updates or reads."""
+"""Per-client quotas, which keep one client from using the leader's whole capacity for updates or reads."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from collections import Counter, deque
 
 
 class ClientQuotas:
-    """The updates or reads that each client has added while the leader was crowded, until they are done.
+    """Counts each client's pending requests that were accepted while the leader was overloaded.
 
-    A leader is hardly ever crowded. Otherwise nothing is counted, so the intake need not know about clients.
+    Overload is rare. Nothing is counted otherwise, so the intake needs no per-client state.
     """
 
     def __init__(self) -> None:
-        # Index of the entry or number of the read, identity of the client, size in bytes.
+        # (entry index or read number, client identity, size in bytes)
         self._requests: deque[tuple[int, bytes, int]] = deque()
         self._counts: Counter[bytes] = Counter()
         self._sizes: Counter[bytes] = Counter()
 
     def has_capacity(self, identity: bytes, count_max: int, size_max: float = math.inf) -> bool:
-        """Return whether a client may add a request, of any size."""
+        """Return whether a client may add another request, of any size."""
         return self._counts[identity] < count_max and self._sizes[identity] < size_max
 
     def add(self, number: int, identity: bytes, size: int = 0) -> None:
-        """Count a request of ``size`` bytes until `passed` gets its ``number``. The numbers must ascend."""
+        """Count a request of ``size`` bytes until its ``number`` is released. Numbers must be ascending."""
         self._requests.append((number, identity, size))
         self._counts[identity] += 1
         self._sizes[identity] += size
 
-    def passed(self, number: int) -> None:
-        """Stop counting the requests up to ``number``."""
+    def release(self, number: int) -> None:
+        """Stop counting the requests up to and including ``number``."""
         while self._requests and self._requests[0][0] <= number:
             _, identity, size = self._requests.popleft()
             self._counts[identity] -= 1

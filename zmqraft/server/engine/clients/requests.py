@@ -1,7 +1,7 @@
-"""Answers the requests of clients: for updates, entries, the configuration and the state of the log.
+"""Handles client RPCs: updates, linearizable reads, entry streams, and queries of the configuration and the log.
 
-See docs/protocol.md, "Updates", "RequestEntries" and "Clients". All updates of a turn go into one batch. A client
-learns the index of its entry only after the entry is applied.
+All updates of one loop iteration form one batch. A client receives the index of its entry only after the entry is
+applied. See docs/protocol.md, "Updates", "RequestEntries" and "Clients".
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue, WaitingUpdates
-from zmqraft.server.engine.clients.config_updates import ConfigUpdates
+from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
 from zmqraft.server.engine.clients.quotas import ClientQuotas
 from zmqraft.server.engine.clients.wall_clock import WallClock
@@ -31,44 +31,41 @@ from zmqraft.storage.fs.token_file import iso_date
 
 logger = logging.getLogger(__name__)
 
-#: An update that is not applied after this many seconds is answered with "accepted", once, so that its client keeps
-#: waiting. Without an answer, clients turn to the next peer after 500 ms.
+#: Seconds after which an unapplied update gets a single "accepted" reply. Without one, clients fail over after 500 ms.
 ACCEPT_AFTER = 0.2
-#: At most this many bytes of updates may be uncommitted, besides `Limits.uncommitted_count_max`. This limits the memory
-#: of a leader without a majority.
+#: Limit on the bytes of uncommitted updates, in addition to `Limits.uncommitted_count_max`. It bounds the memory of a
+#: leader without a quorum.
 UNCOMMITTED_SIZE_MAX = 128 * 1024 * 1024
-#: While half of the room for updates or reads is in use, each client may add an eighth of the whole. So a single client
-#: cannot use all of it.
-_SHARES = 8
-#: The shortest time between two warnings that a request id was refused, and that ids are forgotten early, in seconds.
-_EXPLAIN_INTERVAL = 10.0
-_WINDOW_INTERVAL = 600.0
-#: How many different times in the log a leader compares with those of new request ids.
+#: Once half of the capacity for updates or reads is in use, each client may add only an eighth of the total.
+_QUOTA_DIVISOR = 8
+#: Minimum seconds between warnings about rejected request ids, and about early eviction of ids.
+_REJECTION_LOG_INTERVAL = 10.0
+_EVICTION_LOG_INTERVAL = 600.0
+#: The number of recent log timestamps that contribute to the window for new request ids.
 _LOG_TIMES_MAX = 16
 
-#: At most this many reads wait for a confirmation. Further ones are dropped, and their clients repeat them.
+#: Limit on pending reads. Further reads are dropped, and their clients retry.
 _READS_MAX = 65536
 
-#: If more request ids than this are remembered, a peer that joins gets only the latest of their times.
+#: Above this many cached request ids, a joining peer receives only their latest timestamp.
 _SENT_IDS_MAX = 50_000
 
-#: The reasons for which updates are refused.
+#: The reasons for rejecting updates, as reported in the status.
 _REFUSALS = (
     _NOT_LEADER := "not the leader",
     _WRONG_TIME := "request id too old or too new",
-    _NO_ROOM := "disk nearly full",
+    _NO_SPACE := "disk nearly full",
     _LEADERSHIP_LOST := "leadership lost",
 )
-#: Requests that only a leader answers.
-_FOR_LEADERS = (
+#: The request types that are held during a leadership transfer.
+_LEADER_TYPES = (
     constants.REQUEST_UPDATE,
     constants.UPDATES,
     constants.CONFIG_UPDATE,
     constants.CONSUMER_UPDATE,
     constants.REQUEST_ENTRIES,
 )
-#: At most this many of them, and this many bytes, are kept during a leadership transfer. Further ones are dropped, and
-#: their clients repeat them.
+#: Limits on the number and bytes of held requests. Further requests are dropped, and their clients retry.
 _HELD_COUNT_MAX = 65536
 _HELD_SIZE_MAX = 64 * 1024 * 1024
 
@@ -96,39 +93,39 @@ class ClientRequests:
         self._limits = limits
         self._clock = clock
         self._dropped = dropped
-        # Returns the last values of the response to a poll.
+        # Returns the admission fields of a poll response.
         self._report = report
         self.last_applied = last_applied
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
         self._streams = EntryStreams(log, settings, self.unread, dropped)
         self._waiting = WaitingUpdates()
-        self._shares = ClientQuotas()
-        #: Sees every message first and takes the new updates; see `open_intake`.
+        self._quotas = ClientQuotas()
+        #: Receives every message first and consumes the new updates; see `open_intake`.
         self.intake = self._new_intake()
         self.config_updates = ConfigUpdates(
             raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, zmq_raft_members
         )
-        # The linearizable reads that wait for a confirmation: (number, commit index when it arrived, identity, message
-        # id). The commit index is None if no entry of this term was committed yet.
+        # Reads that await confirmation by a quorum: (read number, commit index on arrival, identity, message id). The
+        # commit index is None if no entry of this term was committed yet.
         self._reads: deque[tuple[int, int | None, bytes, bytes]] = deque()
-        self._read_shares = ClientQuotas()
-        # When the next warning about a refused id may be logged, and the next one about ids that are forgotten early.
-        self._explain_at = self._check_window_at = -math.inf
-        # The latest times in the ids of the log, while this peer leads: at most one for each turn.
+        self._read_quotas = ClientQuotas()
+        # The earliest times for the next warnings about a rejected id and about early eviction.
+        self._log_rejection_at = self._log_eviction_at = -math.inf
+        # Recent timestamps of request ids in the leader's log, at most one per iteration.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
-        # The latest plausible time, as an offset from the monotonic clock, and the term for which that holds.
+        # The latest plausible time as an offset from the monotonic clock, and the term in which it applies.
         self._ceiling_offset, self._ceiling_term = 0.0, -1
-        # When to tell clients that their update is accepted: (time, first index, last index), in ascending order.
+        # Scheduled "accepted" replies, in ascending order: (time, first index, last index).
         self._accept: deque[tuple[float, int, int]] = deque()
-        #: Why this leader takes no new updates at the moment, for clients to report. None if it takes them.
+        #: The reason, sent to clients, why the leader currently rejects new updates; None if it accepts them.
         self.refusal: str | None = None
-        #: Why the log cannot be compacted yet, for clients to report. None if it can.
+        #: The reason, sent to clients, why compaction is blocked; None if it is not.
         self.compaction_waits_for: str | None = None
-        #: The number of refused updates by reason, and that of confirmed linearizable reads.
+        #: Counters of rejected updates by reason, and of served linearizable reads.
         self.refused = Counter(dict.fromkeys(_REFUSALS, 0))
         self.read_count = 0
-        #: Whether requests for the leader are kept until the next leader is known; see `hold`.
+        #: Whether requests for the leader are held until the next leader is known; see `hold`.
         self.is_holding = False
         self._held: list[tuple[bytes, bytes, Sequence[bytes]]] = []
         self._held_size = 0
@@ -150,21 +147,21 @@ class ClientRequests:
         return Intake(self._settings.secret, self._settings.max_log_entry_data_size, self._waiting, find_request)
 
     def snapshot_installed(self) -> None:
-        """Refuse the waiting updates and use the new request ids, after a leader's snapshot has replaced the log."""
+        """Reject pending updates and switch to the new request index, after a snapshot has replaced the log."""
         self.refuse_updates()
         self.intake = self._new_intake()
 
     def handle(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> bool:
-        """Handle one message, whose ``frames`` begin with its type. Returns False if clients do not send this type.
+        """Handle one message whose ``frames`` start with the type. Return False if it is not a client request.
 
-        Raises RemoteProtocolError if the message does not decode; then nothing has changed.
+        Raises:
+            RemoteProtocolError: The message is malformed. No state has changed.
         """
         handler = self._handlers.get(frames[0])
         if handler is None:
             return False
-        if self.is_holding and frames[0] in _FOR_LEADERS:
-            self._keep(identity, message_id, frames)
-            return True
+        if self.is_holding and frames[0] in _LEADER_TYPES:
+            handler = self._hold_request
         handler(identity, message_id, frames, now)
         return True
 
@@ -177,32 +174,32 @@ class ClientRequests:
     def _request_update(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         data: bytes
         _, _, data = Protocols.REQUEST_UPDATE.decode_request(frames)
-        self._check_id(request_id)
+        check_request_id(request_id)
         if not 0 < len(data) <= self._settings.max_log_entry_data_size:
             raise RemoteProtocolError(
                 f"an update must have 1 to {self._settings.max_log_entry_data_size} bytes, not {len(data)}"
             )
         if not self._raft.is_leader:
-            self._refuse(identity, request_id, 1)
+            self._redirect(identity, request_id, 1)
         elif (index := self._find_request(request_id)) is not None:
             self._await_entry(identity, request_id, index)
         else:
             self._add_update(identity, request_id, data, identity)
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle many updates like single ones, but with one reply. See `Protocols.UPDATES`."""
+        """Handle a batch of updates like individual ones, but with a single reply. See `Protocols.UPDATES`."""
         table: bytes
         _, _, table, data, peer_id = Protocols.UPDATES.decode_request(frames)
         updates = unpack(0, table, data)
         if not 0 < len(updates) <= constants.UPDATES_MAX:
             raise RemoteProtocolError(f"a message must have 1 to {constants.UPDATES_MAX} updates, not {len(updates)}")
         if peer_id is None:
-            self._check_id(message_id)
+            check_request_id(message_id)
         for update in updates:
             if update.type != EntryType.STATE or update.term:
                 raise RemoteProtocolError(f"an update cannot have type {update.type} and term {update.term}")
         if not self._raft.is_leader:
-            self._refuse(identity, message_id, len(updates))
+            self._redirect(identity, message_id, len(updates))
             return
         ids = [update.request_id for update in updates]
         client = identity if peer_id is None else NOBODY
@@ -222,73 +219,67 @@ class ClientRequests:
         else:
             self._await_entry(identity, message_id, last)
 
-    def _check_id(self, request_id: bytes) -> None:
-        if len(request_id) != constants.REQUEST_ID_SIZE:
-            raise RemoteProtocolError(
-                f"a request id must have {constants.REQUEST_ID_SIZE} bytes, not {len(request_id)}"
-            )
-
-    def _refuse(self, identity: bytes, message_id: bytes, count: int) -> None:
-        """Say who leads instead of this peer."""
+    def _redirect(self, identity: bytes, message_id: bytes, count: int) -> None:
+        """Reject ``count`` updates with a redirect to the leader."""
         self.refused[_NOT_LEADER] += count
         refusal = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
         self._reply(identity, message_id, refusal)
 
     def _await_entry(self, identity: bytes, message_id: bytes, index: int) -> None:
-        """Tell a client the index of an entry as soon as it is applied."""
+        """Reply with the index of an entry as soon as it is applied."""
         encode = Protocols.REQUEST_UPDATE.encode_response
         if index <= self.last_applied:
             self._reply(identity, message_id, encode(True, index))
-        elif identity != NOBODY:  # it would take the place of a client
+        elif identity != NOBODY:  # A forwarded update must not displace a waiting client.
             self._waiting.add(index, identity, message_id, 0)
             self._reply(identity, message_id, encode(True))
 
     def _add_update(self, client: bytes, request_id: bytes, data: bytes, identity: bytes) -> None:
-        """Add a new update of a client, or refuse it. The answer goes to ``identity``."""
+        """Add or reject a new update. It counts against the quota of ``client``; the reply goes to ``identity``."""
         encode = Protocols.REQUEST_UPDATE.encode_response
         if not self._check_time(request_id):
             self.refused[_WRONG_TIME] += 1
             self._reply(identity, request_id, encode(False))
         elif self.refusal is not None:
-            self.refused[_NO_ROOM] += 1
+            self.refused[_NO_SPACE] += 1
             self._reply(identity, request_id, encode(False, None, self.refusal))
         elif (limit := self._reached_limit(client)) is not None:
             self._dropped[limit] += 1
         else:
-            is_crowded = self._is_crowded
+            is_overloaded = self._is_overloaded
             self.open_intake()
             self.intake.add(identity, request_id, data)
-            if is_crowded:
-                self._shares.add(self._find_request(request_id) or 0, client, len(data))
+            if is_overloaded:
+                self._quotas.add(self._find_request(request_id) or 0, client, len(data))
 
     @property
     def waiting_count(self) -> int:
-        """How many updates wait until they are applied."""
+        """The number of updates that are not applied yet."""
         return len(self._waiting)
 
     def _reached_limit(self, identity: bytes) -> str | None:
-        """Return the name of the limit that keeps a client from adding an update, or None if there is room."""
+        """Return the name of the limit that blocks another update from this client, or None."""
         count_max = self._limits.uncommitted_count_max
         if len(self._waiting) >= count_max or self._waiting.size >= UNCOMMITTED_SIZE_MAX:
             return "too many uncommitted updates"
-        if not self._is_crowded or identity == NOBODY:
+        if not self._is_overloaded or identity == NOBODY:
             return None
-        has_capacity = self._shares.has_capacity(identity, count_max // _SHARES, UNCOMMITTED_SIZE_MAX // _SHARES)
-        return None if has_capacity else "too many uncommitted updates of a client"
+        quota = count_max // _QUOTA_DIVISOR, UNCOMMITTED_SIZE_MAX // _QUOTA_DIVISOR
+        return None if self._quotas.has_capacity(identity, *quota) else "too many uncommitted updates of a client"
 
     @property
-    def _is_crowded(self) -> bool:
-        """Whether so many updates are uncommitted that each client gets only its share of the remaining room."""
+    def _is_overloaded(self) -> bool:
+        """Whether so many updates are uncommitted that per-client quotas apply."""
         return len(self._waiting) >= self._limits.overload_count_min or self._waiting.size >= UNCOMMITTED_SIZE_MAX // 2
 
     def open_intake(self) -> None:
-        """Let the intake take new updates if this peer leads. Call this before offering it messages."""
+        """Open the intake if this peer is the leader, otherwise close it. Call this before offering messages."""
         raft = self._raft
         if not raft.is_leader or self.is_holding:
             self.intake.close()
             return
         after_seconds, before_seconds = self._acceptable_times()
-        # The intake does not know the shares of clients, so it leaves further updates to `_request_update`.
+        # The intake does not enforce quotas, so under overload it leaves updates to `_request_update`.
         room_count = min(self._limits.uncommitted_count_max, self._limits.overload_count_min) - len(self._waiting)
         self.intake.open(
             raft.current_term,
@@ -300,43 +291,43 @@ class ClientRequests:
         )
 
     def _find_request(self, request_id: bytes) -> int | None:
-        """Return the index of the entry with this request id, in the log or in this turn's batch. None for a new id."""
+        """Return the index of the entry with this request id in the log or the current batch, or None if it is new."""
         return self.intake.find(request_id) or self._log.find_request(request_id)
 
     def _check_time(self, request_id: bytes) -> bool:
-        """Return whether the time in a new request id is acceptable. If not, log the reason from time to time."""
+        """Return whether the timestamp of a new request id is acceptable. Rejections are logged, rate-limited."""
         after_seconds, before_seconds = self._acceptable_times()
         if after_seconds < request_id_seconds(request_id) < before_seconds:
             return True
-        if self._clock.now >= self._explain_at:
-            self._explain_at = self._clock.now + _EXPLAIN_INTERVAL
-            self._explain_refusal(request_id)
+        if self._clock.now >= self._log_rejection_at:
+            self._log_rejection_at = self._clock.now + _REJECTION_LOG_INTERVAL
+            self._log_rejection(request_id)
         return False
 
-    def _explain_refusal(self, request_id: bytes) -> None:
-        """Log which clock is wrong, or that the id is too old. The protocol has no room for that in the reply."""
+    def _log_rejection(self, request_id: bytes) -> None:
+        """Log which clock is wrong, or that the id has expired. The reply format has no field for the reason."""
         seconds, index = request_id_seconds(request_id), self._log.request_index
         newest = index.newest_seconds
         if max(seconds, self._clock.latest) <= index.forgotten_until:
             reason = (
                 f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, which is in the future. Correct the "
-                "clocks and restart the peers. If that does not help, see `zmqraft recover --help`."
+                "clocks and restart the peers. If that does not help, see `zmqraft data recover --help`."
             )
         elif seconds <= index.forgotten_until:
             reason = (
                 f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, so the update might be applied twice."
             )
         elif newest is None:
-            reason = "The clock of the client or of this peer is wrong."
+            reason = "The client's clock or the local clock is wrong."
         elif seconds > newest:
-            reason = f"The newest id in the log is from {iso_date(newest)}, so the clock of the client is ahead."
+            reason = f"The newest id in the log is from {iso_date(newest)}, so the client's clock is ahead."
         else:
             reason = (
-                f"The newest id in the log is from {iso_date(newest)}, so this one is too old, or the clock of the "
-                "client is behind."
+                f"The newest id in the log is from {iso_date(newest)}, so this one is too old, or the client's "
+                "clock is behind."
             )
         logger.warning(
-            "%s: refused an update: its request id %s was created at %s, but the clock here says %s. %s",
+            "%s: rejected an update: its request id %s was created at %s, but the local time is %s. %s",
             self._settings.id,
             request_id.hex(),
             iso_date(seconds),
@@ -345,13 +336,14 @@ class ClientRequests:
         )
 
     def _acceptable_times(self) -> tuple[float, float]:
-        """Return the window for the times in new request ids, both ends excluded.
+        """Return the exclusive bounds for the timestamps of new request ids.
 
-        An id that is later than all forgotten ones, and is not remembered, is certainly new. The rest of the window
-        keeps out ids whose time is far off. It spans the time of the clock and those of the last ids in the log, so
-        that a wrong clock refuses nobody. One id is not enough: it may come from this machine, with the same clock.
+        An id that is not in the cache and is newer than all evicted ids is certainly new. The other bounds exclude
+        implausible timestamps. The window covers both the local clock and the latest ids in the log, so that a wrong
+        local clock rejects no valid update. One id is not enough, because it may have been created with the same wrong
+        clock.
 
-        Within a term, the log's time advances no faster than real time. Otherwise, each id could extend the window for
+        Within a term, the upper bound advances no faster than real time. Otherwise each id could extend the window for
         the next one.
         """
         ttl, index = self._settings.request_id_ttl, self._log.request_index
@@ -372,16 +364,16 @@ class ClientRequests:
         return max(earliest - (ttl / 1000 - margin), index.forgotten_until), latest + margin
 
     def _check_window(self, now: float) -> None:
-        """Log a warning if request ids are remembered for a shorter time than the settings ask for."""
+        """Log a warning if request ids are evicted before their configured TTL."""
         ttl, index = self._settings.request_id_ttl, self._log.request_index
-        if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._check_window_at:
+        if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
             return
         window = (index.newest_seconds or 0) - index.forgotten_until
         if window < ttl / 1000:
-            self._check_window_at = now + _WINDOW_INTERVAL
+            self._log_eviction_at = now + _EVICTION_LOG_INTERVAL
             logger.warning(
-                "%s: request ids are remembered for %d s instead of %d s (requestIdTtl), because there are more than "
-                "%d (requestIdCacheMax); updates that are repeated later are refused",
+                "%s: request ids are retained for %d s instead of %d s (requestIdTtl), because there are more than "
+                "%d (requestIdCacheMax); later retries are rejected",
                 self._settings.id,
                 window,
                 ttl // 1000,
@@ -397,31 +389,31 @@ class ClientRequests:
         return batch
 
     def applied(self, last_applied: int) -> None:
-        """Note that the state machine has applied all entries up to ``last_applied``, and answer their clients."""
+        """Acknowledge the updates up to ``last_applied``, which the state machine has applied."""
         first = self.last_applied + 1
         self.last_applied = last_applied
         self._waiting.applied(first, last_applied, self.replies)
-        self._shares.passed(last_applied)
+        self._quotas.release(last_applied)
 
     def leadership_lost(self) -> None:
-        """Drop updates that were not proposed yet, and refuse all waiting requests, now or at the end of a `hold`."""
+        """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
         self.intake.close()
         self._accept.clear()
         self.refusal = None
-        # Confirmations in a later term are not about these reads.
+        # A quorum in a later term must not confirm these reads.
         while self._reads:
             _, _, identity, message_id = self._reads.popleft()
-            self._refuse_read(identity, message_id)
-        self._read_shares = ClientQuotas()
+            self._redirect_read(identity, message_id)
+        self._read_quotas = ClientQuotas()
         if not self.is_holding:
             self._refuse_all()
 
     def hold(self) -> None:
-        """Keep new requests until `release`, because this leader is about to hand over. Call `take_proposals` first."""
+        """Hold new requests until `release`, for a leadership transfer. Call `take_proposals` first."""
         self.intake.close()
         self.is_holding = True
 
-    def _keep(self, identity: bytes, message_id: bytes, frames: Sequence[bytes]) -> None:
+    def _hold_request(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         size = sum(map(len, frames))
         if len(self._held) >= _HELD_COUNT_MAX or self._held_size + size > _HELD_SIZE_MAX:
             self._dropped["too many requests during a transfer"] += 1
@@ -430,7 +422,7 @@ class ClientRequests:
         self._held_size += size
 
     def release(self, now: float) -> None:
-        """Handle the requests that were kept, or refuse them and all others that wait, if this peer no longer leads."""
+        """Process the held requests. If leadership was lost, reject them and all other pending requests."""
         self.is_holding = False
         held, self._held, self._held_size = self._held, [], 0
         if not self._raft.is_leader:
@@ -442,16 +434,16 @@ class ClientRequests:
                 self._dropped["malformed message"] += 1
 
     def refuse_updates(self) -> None:
-        """Refuse all waiting updates, even during a `hold`.
+        """Reject all pending updates, even during a `hold`.
 
-        This is necessary when another leader's entries replace those in the log, because there may then be any entry at
-        an index that a client waits for.
+        Required when another leader overwrites the log, because the index that a client waits for may then hold a
+        different entry.
         """
         if len(self._waiting):
             self.refused[_LEADERSHIP_LOST] += len(self._waiting)
         refusal = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
         self._waiting.refuse_all(refusal, self.replies)
-        self._shares = ClientQuotas()
+        self._quotas = ClientQuotas()
 
     def _refuse_all(self) -> None:
         self.config_updates.leadership_lost()
@@ -461,30 +453,28 @@ class ClientRequests:
     # --- reading ----------------------------------------------------------------------------------------------------
 
     def _request_read_index(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a ReadIndex message, with which a client makes a read linearizable.
+        """Handle a ReadIndex request, the basis of linearizable reads.
 
-        The index in the reply is at least the present commit index. The reply has to wait until a majority has
-        confirmed that this peer still leads; see `Raft.begin_read`.
+        The index in the reply is at least the current commit index. The reply waits until a quorum has confirmed that
+        this peer is still the leader; see `Raft.begin_read`.
         """
         Protocols.READ_INDEX.decode_request(frames)
-        raft = self._raft
+        raft, is_overloaded = self._raft, len(self._reads) >= _READS_MAX // 2
         if not raft.is_leader:
-            self._refuse_read(identity, message_id)
+            self._redirect_read(identity, message_id)
         elif len(self._reads) >= _READS_MAX:
             self._dropped["too many reads"] += 1
-        elif (is_crowded := len(self._reads) >= _READS_MAX // 2) and not self._read_shares.has_capacity(
-            identity, _READS_MAX // _SHARES
-        ):
+        elif is_overloaded and not self._read_quotas.has_capacity(identity, _READS_MAX // _QUOTA_DIVISOR):
             self._dropped["too many reads of a client"] += 1
         else:
             number = raft.begin_read()
-            if is_crowded:
-                self._read_shares.add(number, identity)
+            if is_overloaded:
+                self._read_quotas.add(number, identity)
             commit_index = raft.commit_index if raft.has_committed_in_term else None
             self._reads.append((number, commit_index, identity, message_id))
 
     def serve_reads(self) -> None:
-        """Answer the linearizable reads that are confirmed."""
+        """Reply to the linearizable reads that a quorum has confirmed."""
         reads, raft = self._reads, self._raft
         if not reads or not raft.is_leader or not raft.has_committed_in_term:
             return
@@ -493,25 +483,23 @@ class ClientRequests:
             _, commit_index, identity, message_id = reads.popleft()
             index = raft.commit_index if commit_index is None else commit_index
             self._reply(identity, message_id, Protocols.READ_INDEX.encode_response(index))
-        self._read_shares.passed(confirmed)
+        self._read_quotas.release(confirmed)
         self.read_count += count - len(reads)
 
-    def _refuse_read(self, identity: bytes, message_id: bytes) -> None:
+    def _redirect_read(self, identity: bytes, message_id: bytes) -> None:
         self._reply(identity, message_id, Protocols.READ_INDEX.encode_response(None, self._raft.known_leader_id))
 
     def _request_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        _, _, previous_index, count, offset, takes_packed = Protocols.REQUEST_PACKED_ENTRIES.decode_request(frames)
-        if takes_packed:
+        _, _, previous_index, count, offset, accepts_packed = Protocols.REQUEST_PACKED_ENTRIES.decode_request(frames)
+        if accepts_packed:
             offset = offset or None
         if not self._raft.is_leader:
-            refusal = Protocols.REQUEST_ENTRIES.encode_response(
-                constants.ENTRIES_NOT_LEADER, self._raft.known_leader_id
-            )
-            self._reply(identity, message_id, refusal)
+            encode = Protocols.REQUEST_ENTRIES.encode_response
+            self._reply(identity, message_id, encode(constants.ENTRIES_NOT_LEADER, self._raft.known_leader_id))
             return
         route = (identity, message_id)
         for reply, entries in self._streams.request(
-            route, previous_index, count, offset, self.last_applied, now, packs=bool(takes_packed)
+            route, previous_index, count, offset, self.last_applied, now, packs=bool(accepts_packed)
         ):
             self.replies.append(reply, entries)
 
@@ -562,11 +550,11 @@ class ClientRequests:
 
     @property
     def has_reads(self) -> bool:
-        """Whether linearizable reads wait for a confirmation."""
+        """Whether any linearizable reads await confirmation."""
         return len(self._reads) > 0
 
     def tick(self, now: float) -> None:
-        """Do what is due: tell clients that slow updates are accepted, answer reads, and continue or drop streams."""
+        """Run the timers: send "accepted" for slow updates, serve reads, and resume or expire streams."""
         while self._accept and self._accept[0][0] <= now:
             _, first, last = self._accept.popleft()
             self._waiting.accepted(max(first, self.last_applied + 1), last, self.replies)
@@ -577,7 +565,7 @@ class ClientRequests:
         self._streams.expire(now)
 
     def next_deadline(self) -> float:
-        """Return when `tick` has something to do."""
+        """Return when `tick` must be called."""
         while self._accept and self._accept[0][2] <= self.last_applied:
             self._accept.popleft()
         accept_at = self._accept[0][0] if self._accept else math.inf

@@ -1,14 +1,15 @@
-"""Decides when a peer that has started without data may take part in Raft.
+"""Decides when a peer that started without data may take part in Raft.
 
-Such a peer cannot know whether it is new or has lost its disk, and with it votes and acknowledgments on which others
-rely. Until it is admitted, it is a learner: it neither votes, campaigns nor acknowledges. It polls the other peers, and
-never takes silence for an empty log. There are three ways in:
+Such a peer cannot tell whether it is new or has lost its disk, including votes and acknowledgments that other peers
+rely on. Until it is admitted it is a learner: it does not vote, campaign or acknowledge entries. It polls the other
+peers, and never treats a missing response as an empty log. There are three paths to admission:
 
-- **Bootstrap.** All listed peers have empty logs and the same list, so nothing can have been committed.
-- **Recovery.** The leader's configuration contains this peer. It learns the term of every other member, because a
-  candidate may hold its forgotten vote. Then it copies the log up to the leader's *last* index, because its forgotten
-  acknowledgments may still count.
-- **Joining.** The configuration does not contain it. The same, but a majority suffices to confirm the leader.
+- **Bootstrap.** All listed peers have empty logs and the same peer list, so nothing can have been committed.
+- **Recovery.** The leader's configuration contains this peer. It collects the term of every other member, because a
+  candidate may hold its lost vote. Then it copies the log up to the leader's *last* index, because its lost
+  acknowledgments may still count towards a quorum.
+- **Joining.** The configuration does not contain this peer. Like recovery, but a majority suffices to confirm the
+  leader.
 
 See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
 """
@@ -32,32 +33,33 @@ from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
-from zmqraft.server.engine.peers.polling import RECENT, AdmissionRecord, Poller, Report
-
-__all__ = ["Admission", "Grant", "load_record"]
+from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Poller, Report
 
 logger = logging.getLogger(__name__)
 
-#: A waiting peer logs the reason after this many seconds, and then at this interval.
+#: Seconds until a waiting peer first logs the reason, and between later messages.
 _LOG_DELAY = 3.0
 _LOG_INTERVAL = 30.0
-#: An operator's permission to bootstrap without some peers lapses after this many seconds.
+#: Seconds for which an operator's override of the bootstrap check stays valid.
 _OVERRIDE_TTL = 10.0
 
 
 class Grant(NamedTuple):
-    """The terms of an admission."""
+    """The state with which a peer is admitted."""
 
-    #: The peer may have voted in this term and in earlier ones.
+    #: The latest term in which the peer may have voted.
     term: int
-    #: The members, unless the log has a configuration.
+    #: The configuration to use if the log contains none.
     configuration: ClusterConfiguration
-    #: Empty unless the peer is a founder.
+    #: The incarnations of the founders, by peer id. Empty unless this peer is one of them.
     founders: dict[str, str]
 
 
 def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, random: Random) -> AdmissionRecord:
-    """Return the stored record, or a new one for an empty data directory. A peer that lists only itself is admitted."""
+    """Load the admission record, or create one for an empty data directory.
+
+    An empty peer that lists only itself is admitted immediately.
+    """
     record = AdmissionRecord.decode(persistence.admission)
     if persistence.admission is None and log.last_index == 0 and persistence.current_term == 0:
         record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
@@ -67,35 +69,35 @@ def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, 
 
 
 def _cluster_id(founders: dict[str, str]) -> str:
-    """Return the id of a new cluster. It is as random as the incarnations, and founders usually agree on it."""
+    """Derive the id of a new cluster from the random incarnations. Founders usually compute the same one."""
     return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
 
 
 def _addresses(configuration: ClusterConfiguration) -> dict[str, str]:
-    """Return the urls without their keys, which may be replaced before the last founder starts."""
+    """Return the URLs without public keys, which may be rotated before the last founder starts."""
     return {peer_id: split_key(url)[0] for peer_id, url in configuration.urls.items()}
 
 
 class Admission:
-    """The admission of this peer. Times are in seconds."""
+    """The admission state of this peer. Times are in seconds."""
 
     def __init__(
         self,
         raft: Raft,
         settings: Settings,
         identities: Identities,
-        survey: Poller,
-        catching_up: CatchUp,
+        poller: Poller,
+        catch_up: CatchUp,
         record: AdmissionRecord,
         now: float,
     ) -> None:
         self._raft = raft
         self._identities = identities
-        self._poller = survey
-        self._catch_up = catching_up
+        self._poller = poller
+        self._catch_up = catch_up
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
-        # The incarnations of the listed peers, and the round after which each must report the same again.
+        # The incarnations of the listed peers. Each must be confirmed in a poll round after `_founders_round`.
         self._founders: dict[str, str] = {}
         self._founders_round = 0
         # The report of the leader whose log has to be copied.
@@ -109,7 +111,7 @@ class Admission:
 
     @property
     def record(self) -> AdmissionRecord:
-        """What must be on disk before the next entry is written or the next response leaves."""
+        """The record that must be durable before the next entry is written or the next response is sent."""
         record, cluster_id, removed = self._record, self._identities.cluster_id, self._raft.removed
         if record.cluster_id != cluster_id or len(record.removed) != len(removed):
             self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
@@ -117,7 +119,7 @@ class Admission:
 
     @property
     def urls(self) -> dict[str, str]:
-        """The peers to poll, by id: the listed ones, and the members that those with data name."""
+        """The peers to poll, by id: the listed peers, and the members reported by peers that have data."""
         urls: dict[str, str] = {}
         for report in sorted(self._poller.reports.values(), key=lambda report: report.term):
             if report.term:
@@ -126,7 +128,7 @@ class Admission:
 
     @property
     def leader_id(self) -> str | None:
-        """The peer with the highest term among those that claim to lead."""
+        """The peer with the highest term among those that report being leader."""
         leaders = [(report.term, peer_id) for peer_id, report in self._poller.reports.items() if report.is_leader]
         return max(leaders)[1] if leaders else None
 
@@ -140,7 +142,7 @@ class Admission:
         return grant
 
     def _choose_cluster(self) -> None:
-        """Stay with the cluster of the first leader that responds, in case the list mixes up two."""
+        """Adopt the cluster id of the first leader that responds, in case the peer list spans two clusters."""
         identities, reports = self._identities, self._poller.reports
         bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
         identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
@@ -149,7 +151,7 @@ class Admission:
                 del reports[peer_id]
 
     def complete(self, grant: Grant) -> None:
-        """Clear the mark in `record`. The term and the configuration of the grant must be on disk."""
+        """Mark `record` as admitted. The term and configuration of the grant must already be durable."""
         if grant.founders and self._raft.log.last_index == 0:
             self._identities.adopt(_cluster_id(grant.founders))
         self._record = replace(self._record, is_admitted=True, founders=grant.founders)
@@ -158,7 +160,7 @@ class Admission:
     # --- bootstrap ----------------------------------------------------------------------------------------------------
 
     def _as_founder(self) -> Grant | None:
-        """Admit this peer if another one has bootstrapped with this very directory. The first leader may need it."""
+        """Admit this peer if another one bootstrapped with this incarnation. The first election may need its vote."""
         for report in self._poller.reports.values():
             founders = report.record.founders
             if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():
@@ -167,7 +169,7 @@ class Admission:
 
     def _by_bootstrap(self, now: float) -> Grant | None:
         reports = self._poller.reports
-        if self._state != "bootstrapping" or self._disagreeing():
+        if self._state != "bootstrapping" or self._conflicting_peers():
             return None
         if now < self._override_until:
             reports = self._poller.recent(now)
@@ -176,31 +178,33 @@ class Admission:
         founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
         founders |= {peer_id: report.record.incarnation for peer_id, report in reports.items() if peer_id in founders}
         if founders != self._founders:
-            # Between two of these reports, the others may have founded the cluster, and one may have lost its disk
-            # again. So each must still be empty now that all incarnations are known to exist.
+            # Between two reports, the other peers may have founded the cluster and one of them lost its disk again. So
+            # each must report an empty log once more, after all incarnations are known.
             self._founders, self._founders_round = founders, self._poller.round
-            self._poller.hurry()
+            self._poller.poll_now()
         if any(report.round <= self._founders_round for report in reports.values()):
             return None
         return Grant(max((report.term for report in reports.values()), default=0), self._listed, founders)
 
     def override(self, now: float) -> str | None:
-        """Bootstrap without the listed peers that do not respond. Return the reason if that is refused."""
+        """Allow a bootstrap without the unreachable listed peers. Return the reason if that is rejected."""
         own_id, recent = self._raft.id, self._poller.recent(now)
         if self._raft.is_admitted:
             return f"{own_id} already belongs to a cluster"
-        if self._state != "bootstrapping" or self._disagreeing():
+        if self._state != "bootstrapping" or self._conflicting_peers():
             return str(self.status(now)["message"])
-        if now < self._started_at + RECENT:
-            return f"{own_id} has only just started, and the other peers may yet respond. Try again in a moment"
+        if now < self._started_at + REPORT_TTL:
+            return f"{own_id} has only just started, and the other peers may still respond. Try again shortly"
         if not is_quorum({own_id, *recent}, self._listed.voters):
             missing = ", ".join(self._others(self._listed, but=recent))
-            return f"no leader can be elected without {missing}. Start a majority of the peers, or shorten the list"
+            return (
+                f"no leader can be elected without {missing}. Start a majority of the peers, or shorten the peer list"
+            )
         self._override_until, self._founders = now + _OVERRIDE_TTL, {}
         return None
 
-    def _disagreeing(self) -> list[str]:
-        """Return the peers whose list differs from this one's."""
+    def _conflicting_peers(self) -> list[str]:
+        """Return the peers whose peer list differs from the local one."""
         own = _addresses(self._listed)
         return sorted(
             peer_id for peer_id, each in self._poller.reports.items() if _addresses(each.configuration) != own
@@ -223,7 +227,7 @@ class Admission:
         return Grant(target.term, target.configuration, {})
 
     def _unconfirmed(self, leader: Report) -> list[str]:
-        """Return the members that have yet to confirm that there is no later term than the leader's."""
+        """Return the members that must still confirm that no term later than the leader's exists."""
         members = leader.configuration
         confirmed = {peer_id: each for peer_id, each in self._poller.reports.items() if each.term <= leader.term}
         if self._raft.id in members:
@@ -252,20 +256,20 @@ class Admission:
         return "bootstrapping" if members is None else "recovering"
 
     def status(self, now: float) -> dict[str, Any]:
-        """Describe what a peer that is not admitted waits for; see docs/monitoring.md, "Status"."""
+        """Describe what admission is waiting for; see docs/monitoring.md, "Status"."""
         state, recent = self._state, self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
-        silent = self._others(self._members or self._listed, but=recent)
-        if state == "bootstrapping" and (awaited := self._disagreeing()):
-            reason = f"the list of peers differs on {', '.join(awaited)}, and a new cluster needs the same everywhere"
+        unreachable = self._others(self._members or self._listed, but=recent)
+        if state == "bootstrapping" and (awaited := self._conflicting_peers()):
+            reason = f"the peer list differs on {', '.join(awaited)}, and a bootstrap requires identical lists"
         elif state == "bootstrapping":
-            awaited = silent
+            awaited = unreachable
             reason = (
-                f"waiting for {', '.join(awaited) or 'the other peers'}, because the first start needs every listed "
-                "peer once (see zmqraft bootstrap --help)"
+                f"waiting for {', '.join(awaited) or 'the other peers'}, because a bootstrap requires every listed "
+                "peer (see zmqraft bootstrap --help)"
             )
         elif leader is None:
-            awaited = silent
+            awaited = unreachable
             reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
         elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
             awaited, reason = [], DIVERGED

@@ -1,12 +1,13 @@
-"""Lets a learner read the log like a client, until a leader sends it entries.
+"""Copies the log to a learner through the client protocol, until a leader starts replicating to it.
 
-See docs/protocol.md, "Joining". The peer reads from the peers that it knows with RequestEntries, which peers of
-zmq-raft answer too. If there is a snapshot, that comes first. After an interruption, it continues where its log ends.
-All entries that a leader returns are committed, and they go into the log through the core. So AppendEntries from a
-leader may arrive in between.
+The learner reads from the known peers with RequestEntries, which zmq-raft peers also serve. A snapshot, if any, comes
+first. After an interruption, it resumes at the end of its log. All returned entries are committed and are appended
+through the Raft core, so they can safely interleave with AppendEntries from a leader.
 
-RequestEntries has no consistency check, and `zmqraft recover` can discard committed entries. So the learner reads its
-last committed entry again from each new leader, and continues only if the terms match.
+RequestEntries has no consistency check, and ``zmqraft data recover`` can discard committed entries. So the learner
+reads its last committed entry again from each new leader, and continues only if the terms match.
+
+See docs/protocol.md, "Joining".
 """
 
 from __future__ import annotations
@@ -31,44 +32,47 @@ from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapsho
 
 logger = logging.getLogger(__name__)
 
-#: How long to wait before the next question, in seconds: for a peer that does not reply, for one that does not lead,
-#: and if there is nothing new. In the first two cases, another peer is asked.
+#: Seconds until the next request: after no response, after a response from a non-leader, and after catching up. The
+#: first two cases also switch to another peer.
 _TIMEOUT = 1.0
-_SEARCH_PAUSE = 0.05
-_PAUSE = 0.5
-#: A response with entries may take this many seconds to cross a slow link, unless another leader turns up.
+_SEARCH_DELAY = 0.05
+_POLL_DELAY = 0.5
+#: Seconds that a response may take on a slow link, unless another leader is found first.
 _TRANSFER_TIMEOUT = 120.0
-#: How often the progress is logged, in seconds.
-_REPORT_INTERVAL = 5.0
-#: The message ids of these requests are a counter, with one of these as the last byte. `RemotePeer` uses shorter ids.
-_ENTRIES_MARK = 0xF0
-_LOG_INFO_MARK = 0xF1
-_CONFIG_MARK = 0xF2
-_REQUESTS_MARK = 0xF3
-_PROBE_MARK = 0xF4
+#: Seconds between progress messages in the log.
+_LOG_INTERVAL = 5.0
+#: A message id starts with a counter and ends with one of these tags. `RemotePeer` uses shorter ids.
+_ENTRIES_TAG = 0xF0
+_LOG_INFO_TAG = 0xF1
+_CONFIG_TAG = 0xF2
+_REQUESTS_TAG = 0xF3
+_PROBE_TAG = 0xF4
 _ID_SIZE = 4
 DIVERGED = (
-    "it has committed entries that the leader lacks, as can happen after zmqraft recover. If this lasts, stop it, "
-    "delete its data directory, and start it again"
+    "it has committed entries that the leader lacks, as can happen after zmqraft data recover. If this persists, "
+    "stop it, delete its data directory, and restart it"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUpProgress:
-    """How much of the log a peer that is not a member has read."""
+    """The progress of a learner that is copying the log.
 
-    #: The index of the last entry that it has.
+    Attributes:
+        index: The index of the last committed entry in the learner's log.
+        target_index: The commit index of the source peer, or None if unknown.
+        snapshot: The received and the total bytes while a snapshot is being downloaded, otherwise None.
+    """
+
     index: int
-    #: The commit index of the peer from which it reads, if that is known.
     target_index: int | None
-    #: While it receives a snapshot: the bytes received, and the total size. Else None.
     snapshot: tuple[int, int] | None
 
     @property
     def percent(self) -> int | None:
-        """The progress in percent, of the snapshot while there is one, else of the entries. None if it is not known."""
-        have, all_of_it = self.snapshot or (self.index, self.target_index)
-        return None if all_of_it is None else 100 * min(have, all_of_it) // max(all_of_it, 1)
+        """The progress in percent: of the snapshot during a download, otherwise of the entries. None if unknown."""
+        done, total = self.snapshot or (self.index, self.target_index)
+        return None if total is None else 100 * min(done, total) // max(total, 1)
 
     def __str__(self) -> str:
         what = f"entry {self.index}" if self.snapshot is None else "a snapshot, {} of {} bytes".format(*self.snapshot)
@@ -76,7 +80,10 @@ class CatchUpProgress:
 
 
 class CatchUp:
-    """Reads the log for one peer. Times are in seconds."""
+    """The log download of a learner. Times are in seconds.
+
+    ``incoming`` and ``install`` are shared with `InboundRpcs`.
+    """
 
     def __init__(
         self,
@@ -86,47 +93,45 @@ class CatchUp:
         identities: Identities,
         install: Callable[[SnapshotBase], None],
     ) -> None:
-        """``incoming`` and ``install`` are the same as in `InboundRpcs`."""
         self._raft = raft
         self._settings = settings
         self._identities = identities
         self._install = install
         self._incoming = incoming
         self._flow = EntriesFlow(0)
-        self._position = -1
-        self._asked = ""
-        # The peer that leads, according to another one.
-        self._hint: str | None = None
+        self._rotation = -1
+        self._source_id = ""
+        # The leader according to the last response.
+        self._leader_hint: str | None = None
         self._counter = 0
         self._message_id = b""
-        self._acknowledgements: list[list[bytes]] = []
-        self._ask_at = -math.inf
-        self._report_at = -math.inf
-        # Until when to wait for an overdue response, and how many have arrived.
+        self._outbox: list[list[bytes]] = []
+        self._request_at = -math.inf
+        self._log_at = -math.inf
+        # The deadline for an overdue response, and the number of responses so far.
         self._transfer_until = -math.inf
         self._responses = 0
-        # When the current pass over the new entries began, and when the last complete one did.
+        # Start times of the current pass over the new entries, and of the last complete pass.
         self._began_at = self._caught_up_at = -math.inf
-        #: How many bytes have arrived.
+        #: Bytes received so far.
         self.copied_size = 0
-        #: The term of the last leader whose log continues this one, and of the last one whose log does not.
+        #: The terms of the last leader whose log matched the local one, and of the last whose log diverged.
         self.matched_term = self.diverged_term = -1
-        # The term and the last index of the peer that was asked.
+        # The term and last index of the source peer.
         self._source_term = self._source_index = 0
-        #: The urls of the peers that the last answer has named, by id. A change replaces the whole dict.
+        #: The member URLs from the last response, by id. A change replaces the dict.
         self.learned_urls: dict[str, str] = {}
-        # What the peer that was asked has said: its configuration, the index of that, and its commit index. Peers of
-        # zmq-raft leave these out.
+        # The source's configuration, configuration index and commit index. zmq-raft peers omit them.
         self._configuration: list[Any] = []
         self._target_index: int | None = None
         self._snapshot_progress: tuple[int, int] | None = None
-        # Whether to ask for the request ids below the snapshot, which RequestEntries leaves out. And the answer: the
-        # index of the snapshot, then the result of `requests_up_to` there.
-        self._wants_requests = False
+        # Whether to fetch the request ids covered by the snapshot, which RequestEntries omits. Then the response: the
+        # snapshot index and the result of `requests_up_to` for it.
+        self._needs_request_ids = False
         self._requests: tuple[int, int, bytes] | None = None
 
     def is_needed(self, now: float) -> bool:
-        """Return whether this peer must read the log itself, because no leader sends it entries."""
+        """Return whether this peer must download the log, because no leader is replicating to it."""
         return now >= self._needed_at()
 
     def _needed_at(self) -> float:
@@ -137,108 +142,107 @@ class CatchUp:
 
     @property
     def deadline(self) -> float:
-        """When `next_messages` has something to send."""
-        return max(self._ask_at, self._needed_at())
+        """The time at which `next_messages` must be called."""
+        return max(self._request_at, self._needed_at())
 
     @property
     def progress(self) -> CatchUpProgress:
-        """How much of the log has been read."""
+        """The progress of the download."""
         return CatchUpProgress(self._raft.commit_index, self._target_index, self._snapshot_progress)
 
     def is_caught_up(self, now: float) -> bool:
-        """Return whether this is a learner that has all that the leader had applied a moment ago."""
+        """Return whether this is a learner that recently had all entries applied by the leader."""
         return self._raft.role is Role.LEARNER and now < self._caught_up_at + 3 * _TIMEOUT
 
     def link_lost(self, peer_id: str, now: float) -> None:
-        """Note that the connection to a peer has ended, and with it the responses on their way."""
-        if peer_id == self._asked:
-            self._transfer_until, self._ask_at = -math.inf, min(self._ask_at, now + _SEARCH_PAUSE)
+        """Handle a closed connection, which loses the responses in flight."""
+        if peer_id == self._source_id:
+            self._transfer_until, self._request_at = -math.inf, min(self._request_at, now + _SEARCH_DELAY)
 
     @staticmethod
     def is_answer(frames: Sequence[bytes]) -> bool:
-        """Return whether this is the reply to a request of this class."""
-        return len(frames[0]) == _ID_SIZE and frames[0][-1] in (
-            _ENTRIES_MARK,
-            _LOG_INFO_MARK,
-            _CONFIG_MARK,
-            _REQUESTS_MARK,
-            _PROBE_MARK,
-        )
+        """Return whether a message is a response to a catch-up request."""
+        return len(frames[0]) == _ID_SIZE and _ENTRIES_TAG <= frames[0][-1] <= _PROBE_TAG
 
     def next_messages(self, peer_ids: Sequence[str], now: float) -> list[tuple[str, list[bytes]]]:
-        """Return the messages to send now, each with the id of its receiver. ``peer_ids`` may be asked."""
-        messages, self._acknowledgements = self._acknowledgements, []
-        if now >= self._ask_at and peer_ids:
-            self._ask_at = now + _TIMEOUT
-            if now < self._transfer_until and self._asked in peer_ids:
-                # Asking again would send a large entry twice. Find out whether it is lost, or there is a new leader.
+        """Return the messages to send now, each with its receiver's id. ``peer_ids`` are the possible sources."""
+        messages, self._outbox = self._outbox, []
+        if now >= self._request_at and peer_ids:
+            self._request_at = now + _TIMEOUT
+            if now < self._transfer_until and self._source_id in peer_ids:
+                # A retry could transfer a large entry twice. Probe instead whether it was lost or the leader changed.
                 probe = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
                 return [(peer_id, [self._probe_id, *probe]) for peer_id in peer_ids]
             self._begin(peer_ids)
             self._began_at, self._transfer_until = now, -math.inf
-            messages = self._questions()
-        return [(self._asked, frames) for frames in messages]
+            messages = self._metadata_requests()
+        return [(self._source_id, frames) for frames in messages]
+
+    def _schedule_restart(self, leader_hint: str | None, at: float) -> None:
+        self._leader_hint, self._request_at, self._transfer_until = leader_hint, at, -math.inf
 
     def _begin(self, peer_ids: Sequence[str]) -> None:
-        """Start over after the last committed entry here, with the peer that is said to lead, or else the next one."""
-        asked = self._asked
-        if self._hint in peer_ids:
-            self._asked = self._hint or ""
+        """Restart after the last committed entry. The source is the hinted leader, or else the next peer."""
+        previous_id = self._source_id
+        if self._leader_hint in peer_ids:
+            self._source_id = self._leader_hint or ""
         else:
-            self._position = (self._position + 1) % len(peer_ids)
-            self._asked = peer_ids[self._position]
-        self._hint = None
+            self._rotation = (self._rotation + 1) % len(peer_ids)
+            self._source_id = peer_ids[self._rotation]
+        self._leader_hint = None
         self._counter = (self._counter + 1) % 256
-        self._message_id = self._id(_ENTRIES_MARK)
-        offset = self._incoming.offset if asked == self._asked else 0
+        self._message_id = self._id(_ENTRIES_TAG)
+        offset = self._incoming.offset if previous_id == self._source_id else 0
         self._flow = EntriesFlow(self._raft.commit_index, snapshot_offset=offset or None)
 
     def _request(self, position: Position) -> list[bytes]:
-        is_zmqraft = bool(self._identities.is_zmqraft(self._asked))
+        is_zmqraft = bool(self._identities.is_zmqraft(self._source_id))
         return [self._message_id, *encode_position(self._settings.secret, position, is_zmqraft=is_zmqraft)]
 
-    def _questions(self) -> list[list[bytes]]:
-        """Ask where the log ends, which peers there are, and, if needed, which request ids are below the snapshot.
+    def _metadata_requests(self) -> list[list[bytes]]:
+        """Request the source's log info, its configuration and, if needed, the request ids of its snapshot.
 
-        The entries are requested only after the answer. A snapshot may come first, and it must not replace the log
-        without its configuration and its request ids.
+        Entries are requested only after the responses. A snapshot may come first, and must not replace the log without
+        its configuration and request ids.
         """
         secret = self._settings.secret
+        config = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
         requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
         return [
-            [self._id(_LOG_INFO_MARK), *Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)],
-            *([[self._id(_REQUESTS_MARK), *requests]] if self._wants_requests else []),
-            [
-                self._id(_CONFIG_MARK),
-                *Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True),
-            ],
+            [self._id(_LOG_INFO_TAG), *Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)],
+            *([[self._id(_REQUESTS_TAG), *requests]] if self._needs_request_ids else []),
+            [self._id(_CONFIG_TAG), *config],
         ]
 
-    def _id(self, mark: int) -> bytes:
-        return bytes((self._counter, 0, 0, mark))
+    def _id(self, tag: int) -> bytes:
+        return bytes((self._counter, 0, 0, tag))
 
     @property
     def _probe_id(self) -> bytes:
-        """Changes with each response, so that only a probe that has overtaken the next one counts."""
-        return bytes((self._counter, self._responses % 256, 0, _PROBE_MARK))
+        """A message id that changes with each response, so a probe counts only if no response arrived before it."""
+        return bytes((self._counter, self._responses % 256, 0, _PROBE_TAG))
 
     def receive(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
-        """Handle a reply. Raises RemoteProtocolError if it does not decode, or does not follow what has arrived."""
-        if frames[0][-1] == _PROBE_MARK:
+        """Handle a response.
+
+        Raises:
+            RemoteProtocolError: The response is malformed or out of order.
+        """
+        if frames[0][-1] == _PROBE_TAG:
             is_leader = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])[0]
-            if frames[0] == self._probe_id and (is_leader or peer_id == self._asked):
-                self._hint, self._ask_at, self._transfer_until = peer_id, now, -math.inf
+            if frames[0] == self._probe_id and (is_leader or peer_id == self._source_id):
+                self._schedule_restart(peer_id, now)
             return
-        if peer_id != self._asked or frames[0][:1] != self._message_id[:1]:
+        if peer_id != self._source_id or frames[0][:1] != self._message_id[:1]:
             return
         self._responses += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
-        if frames[0][-1] == _LOG_INFO_MARK:
+        if frames[0][-1] == _LOG_INFO_TAG:
             info = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
             self._source_term, self._target_index, self._source_index = info[2], info[5], info[6]
-        elif frames[0][-1] == _CONFIG_MARK:
+        elif frames[0][-1] == _CONFIG_TAG:
             self._learn_peers(peer_id, frames[1:])
-        elif frames[0][-1] == _REQUESTS_MARK:
+        elif frames[0][-1] == _REQUESTS_TAG:
             index, forgotten_until, request_ids, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
             self._raft.removed.update(removed)
             self._requests = (index, forgotten_until, request_ids)
@@ -247,7 +251,7 @@ class CatchUp:
 
     def _learn_peers(self, peer_id: str, frames: Sequence[bytes]) -> None:
         _, _, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
-        self._identities.heard(peer_id, None if cluster_id is None else b"", is_answer=True)
+        self._identities.observe(peer_id, None if cluster_id is None else b"", is_response=True)
         try:
             urls = ClusterConfiguration.from_value(value).urls
         except ValueError as error:
@@ -257,14 +261,13 @@ class CatchUp:
         self._configuration = configuration
         if self._source_term != self.matched_term:
             self._flow.previous_index = max(self._raft.commit_index - 1, 0)
-        self._acknowledgements.append(self._request(self._flow.position))
+        self._outbox.append(self._request(self._flow.position))
 
     def _receive_entries(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
         status, value, last_index, rest = Protocols.REQUEST_ENTRIES.decode_response(frames[1:])
         if status == constants.ENTRIES_NOT_LEADER:
-            self._hint = value if isinstance(value, str) and value != peer_id else None
-            self._raft.leader_hint = self._hint
-            self._ask_at, self._transfer_until = now + _SEARCH_PAUSE, -math.inf
+            self._raft.leader_hint = value if isinstance(value, str) and value != peer_id else None
+            self._schedule_restart(self._raft.leader_hint, now + _SEARCH_DELAY)
             return
         self._raft.leader_hint = peer_id
         try:
@@ -275,28 +278,28 @@ class CatchUp:
         except OutOfOrderError as error:
             raise RemoteProtocolError(str(error)) from error
         if self._source_term != self.matched_term and not self._check_log(received.item):
-            self._hint, self._ask_at, self._transfer_until = peer_id, now + _PAUSE, -math.inf
+            self._schedule_restart(peer_id, now + _POLL_DELAY)
             self._message_id = b""
             return
-        follows = True
+        in_order = True
         self.copied_size += sum(map(len, rest))
         if isinstance(received.item, SnapshotChunk):
-            follows = self._take_chunk(received.item, now, wall_seconds)
+            in_order = self._write_chunk(received.item, now, wall_seconds)
         elif received.item is not None:
-            self._take_entries(received.item, now)
-        self._ask_at = now + _TIMEOUT
-        if received.restart or not follows:
-            self._hint, self._ask_at, self._transfer_until = peer_id, now, -math.inf
+            self._append_entries(received.item, now)
+        self._request_at = now + _TIMEOUT
+        if received.restart or not in_order:
+            self._schedule_restart(peer_id, now)
         elif received.finished:
-            # Everything that the leader has applied so far has arrived. Ask the same peer again later.
-            self._hint, self._ask_at, self._transfer_until = peer_id, now + _PAUSE, -math.inf
+            # Caught up with the leader's applied index. Poll the same peer again later.
+            self._schedule_restart(peer_id, now + _POLL_DELAY)
             self._caught_up_at = self._began_at
         elif received.acknowledgement is not None:
-            self._acknowledgements.append(self._request(received.acknowledgement))
-        self._report(now)
+            self._outbox.append(self._request(received.acknowledgement))
+        self._log_progress(now)
 
     def _check_log(self, item: EntryBatch | SnapshotChunk | None) -> bool:
-        """Compare a new leader's response with the last committed entry here. Return whether to go on with it."""
+        """Compare a new leader's response with the last local committed entry. Return whether to process it."""
         index = self._raft.commit_index
         term = self._raft.log.term_at(index)
         if isinstance(item, SnapshotChunk):
@@ -315,10 +318,10 @@ class CatchUp:
             self.matched_term = self._source_term
         elif self.diverged_term != self._source_term:
             self.diverged_term = self._source_term
-            logger.error("%s: cannot copy the log of %s: %s", self._settings.id, self._asked, DIVERGED)
+            logger.error("%s: cannot copy the log of %s: %s", self._settings.id, self._source_id, DIVERGED)
         return matches and not isinstance(item, SnapshotChunk)
 
-    def _take_entries(self, batch: EntryBatch, now: float) -> None:
+    def _append_entries(self, batch: EntryBatch, now: float) -> None:
         self._check_term(batch.term_runs()[-1][1])
         self._raft.step_committed_entries(batch, configurations_of(batch), now)
 
@@ -326,8 +329,8 @@ class CatchUp:
         if term > max(constants.TERM_JUMP_MAX, self._raft.current_term):
             raise RemoteProtocolError(f"a committed entry has term {term}, which leaves too few terms for elections")
 
-    def _take_chunk(self, chunk: SnapshotChunk, now: float, wall_seconds: float) -> bool:
-        """Take a chunk of a snapshot. Returns False if it does not follow what has arrived: then start over."""
+    def _write_chunk(self, chunk: SnapshotChunk, now: float, wall_seconds: float) -> bool:
+        """Write a snapshot chunk. Return False if the download must be restarted."""
         self._check_term(chunk.term)
         self._snapshot_progress = (chunk.offset + len(chunk.data), chunk.size)
         peers, peers_index, commit_index = self._configuration
@@ -337,15 +340,15 @@ class CatchUp:
         if requests is not None and requests[0] != chunk.index:
             requests = None
         if chunk.offset == 0:
-            # Only our own peers state their commit index and know the request ids.
-            self._wants_requests = commit_index is not None and requests is None
-            if self._wants_requests:
+            # Only zmqraft peers report their commit index and serve request ids.
+            self._needs_request_ids = commit_index is not None and requests is None
+            if self._needs_request_ids:
                 return False
         # A later configuration follows the snapshot as an entry.
         is_known = commit_index is not None and peers_index <= chunk.index
-        # This chunk does not come with the term of a leader, so the term of the snapshot stands in for it.
+        # RequestEntries carries no leader term, so use the snapshot's term.
         part = Chunk(
-            self._asked,
+            self._source_id,
             chunk.term,
             chunk.index,
             chunk.term,
@@ -355,17 +358,17 @@ class CatchUp:
             configuration=(peers_index, peers) if is_known else None,
             requests=None if requests is None else requests[1:],
         )
-        taken = self._incoming.take(part, int(wall_seconds))
-        if isinstance(taken, SnapshotBase):
+        result = self._incoming.receive(part, int(wall_seconds))
+        if isinstance(result, SnapshotBase):
             self._snapshot_progress = None
-            self._raft.step_committed_snapshot(taken.term, now)
-            if taken.index > self._raft.commit_index:
-                self._install(taken)
+            self._raft.step_committed_snapshot(result.term, now)
+            if result.index > self._raft.commit_index:
+                self._install(result)
                 self.matched_term = self._source_term
             return True
-        return taken == chunk.offset + len(chunk.data)
+        return result == chunk.offset + len(chunk.data)
 
-    def _report(self, now: float) -> None:
-        if now >= self._report_at:
-            self._report_at = now + _REPORT_INTERVAL
-            logger.info("%s: catching up with %s: %s", self._settings.id, self._asked, self.progress)
+    def _log_progress(self, now: float) -> None:
+        if now >= self._log_at:
+            self._log_at = now + _LOG_INTERVAL
+            logger.info("%s: catching up with %s: %s", self._settings.id, self._source_id, self.progress)

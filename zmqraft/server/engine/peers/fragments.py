@@ -1,8 +1,8 @@
-"""Splits a large request to a follower into fragments, and reassembles them.
+"""Fragmentation and reassembly of large requests to followers.
 
-Nothing overtakes a message on a TCP connection. While a large one crosses a slow link, the follower would hear no
-heartbeat and the leader no response. Each fragment counts as a heartbeat and is acknowledged, and only two are in
-flight, so queues along the way stay short. See docs/protocol.md, "Slow links".
+A large message on a slow link causes head-of-line blocking: the follower receives no heartbeats and the leader no
+responses. Each fragment counts as a heartbeat and is acknowledged, and only two are in flight, so network queues stay
+short. See docs/protocol.md, "Slow links".
 """
 
 from __future__ import annotations
@@ -12,27 +12,25 @@ from collections.abc import Sequence
 
 from zmqraft.errors import RemoteProtocolError
 
-__all__ = ["IncomingFragments", "OutgoingFragments"]
-
 _WINDOW = 2
-#: In the data, each frame of the request follows its length, which has this many bytes.
+#: Size in bytes of the length prefix of each frame in the serialized request.
 _LENGTH_SIZE = 4
 _FRAMES_MAX = 65536
 
 
 class OutgoingFragments:
-    """One request on its way. The first fragment is empty, and measures the latency of the link."""
+    """A request that is being sent in fragments. The first fragment is empty and measures the link's latency."""
 
     def __init__(self, message_id: bytes, frames: Sequence[bytes]) -> None:
         self.message_id = message_id
         self._data = b"".join(part for each in frames for part in (len(each).to_bytes(_LENGTH_SIZE, "little"), each))
         self.size = len(self._data)
         self._next: int | None = None
-        # Where each fragment in flight begins and ends, and when it was sent.
+        # Start offset, end offset and send time of each fragment in flight.
         self._in_flight: deque[tuple[int, int, float]] = deque()
 
-    def take(self, size_max: int, now: float) -> tuple[int, bytes] | None:
-        """Return the offset and the data of the next fragment, or None if none may be sent now."""
+    def next_fragment(self, size_max: int, now: float) -> tuple[int, bytes] | None:
+        """Return the offset and data of the next fragment, or None if the window is full or all were sent."""
         if self._next == self.size or len(self._in_flight) >= _WINDOW:
             return None
         start = self._next or 0
@@ -41,7 +39,7 @@ class OutgoingFragments:
         return start, self._data[start : self._next]
 
     def acknowledge(self, offset: int) -> tuple[int, float] | None:
-        """Note that all before ``offset`` has arrived. Return the size and send time of the last such fragment."""
+        """Acknowledge all data before ``offset``. Return the size and send time of the last fragment covered."""
         last = None
         while self._in_flight and self._in_flight[0][1] <= offset:
             start, end, sent_at = self._in_flight.popleft()
@@ -50,7 +48,7 @@ class OutgoingFragments:
 
 
 class IncomingFragments:
-    """The request that is arriving from the leader. The beginning of another one replaces it."""
+    """Reassembly buffer for one request from the leader. The first fragment of another request resets it."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
@@ -74,7 +72,7 @@ class IncomingFragments:
         self._data += data
         return True
 
-    def take(self) -> list[bytes]:
+    def finish(self) -> list[bytes]:
         """Return the frames of the complete request, beginning with its type.
 
         Raises:
@@ -88,5 +86,5 @@ class IncomingFragments:
             end = start + int.from_bytes(data[end:start], "little")
             frames.append(bytes(data[start:end]))
         if not frames or end != len(data):
-            raise RemoteProtocolError("the fragments do not make up a request")
+            raise RemoteProtocolError("the fragments do not form a valid request")
         return frames

@@ -1,7 +1,7 @@
-"""Answers the requests of other peers: for votes, and with entries or snapshots.
+"""Handles RPCs from other peers: RequestVote, AppendEntries, InstallSnapshot and the zmqraft extensions.
 
-See docs/protocol.md, "Between peers". Every value is checked here, before the core sees it. So if the core finds a
-contradiction, an invariant of Raft is broken, and not just a message.
+Every value is validated here before it reaches the Raft core. So a contradiction found by the core means a violated
+invariant, not a malformed message. See docs/protocol.md, "Between peers".
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ from zmqraft.server.engine.peers.fragments import IncomingFragments
 from zmqraft.server.engine.peers.identities import Identities, cluster_of, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 
-__all__ = ["InboundRpcs", "configurations_of", "unpacked"]
-
 _TYPES = (
     constants.REQUEST_VOTE,
     constants.APPEND_ENTRIES,
@@ -35,19 +33,23 @@ _TYPES = (
     constants.FRAGMENT,
     constants.CAPABILITIES,
 )
-#: Questions to a peer, instead of requests from a leader or candidate, have longer message ids.
+#: The longest message id of a Raft RPC. Queries such as Capabilities use longer ids.
 MESSAGE_ID_SIZE_MAX = 3
 _LOG_TYPES = (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT)
 _REASON_SIZE_MAX = 500
 
 
-def _cleaned(reason: str) -> str:
-    """Return the reason for an election in a form that cannot spoil a log."""
+def _sanitize(reason: str) -> str:
+    """Escape and truncate an untrusted election reason, to prevent log injection."""
     return (reason if reason.isprintable() else repr(reason))[:_REASON_SIZE_MAX]
 
 
 def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration]]:
-    """Return the decoded CONFIG entries of a batch, by index. Raises RemoteProtocolError if one does not decode."""
+    """Return the decoded CONFIG entries of a batch, with their indexes.
+
+    Raises:
+        RemoteProtocolError: An entry is not a valid configuration.
+    """
     configurations = []
     for position in batch.config_positions():
         try:
@@ -59,13 +61,22 @@ def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration
 
 
 def unpacked(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
-    """Turn a PackedAppend into the first frames of an AppendEntries and its entries, with first index 0."""
+    """Convert a PackedAppend to the header frames of an AppendEntries and a batch with first index 0."""
     *_, table, data = Protocols.PACKED_APPEND.decode_request(frames)
     return [constants.APPEND_ENTRIES, *frames[1:7]], unpack(0, table, data)
 
 
 class InboundRpcs:
-    """Handles the requests of all other peers."""
+    """The receiving side of all RPCs between peers.
+
+    Args:
+        raft: The Raft core.
+        identities: Records the run ids and cluster ids of senders.
+        incoming: Assembles snapshot chunks. Shared with `CatchUp`.
+        install: Durably replaces the log with a complete snapshot, and notifies the core.
+        limits: Provides the append size that this peer advertises.
+        message_size_max: The largest reassembled request, in bytes.
+    """
 
     def __init__(
         self,
@@ -76,14 +87,11 @@ class InboundRpcs:
         limits: Limits,
         message_size_max: int,
     ) -> None:
-        """``incoming`` collects the chunks of a snapshot, wherever they come from. ``install`` replaces the log with a
-        complete snapshot, durably, and tells the core."""
         self._raft = raft
         self._identities = identities
         self._snapshot = incoming
         self._install = install
-        # What identifies the last request that changes the log, and its reply. A repetition gets the same reply without
-        # being handled again.
+        # The key and reply of the last request that changes the log. A retransmission gets the cached reply.
         self._last: tuple[tuple[bytes, ...], list[bytes]] = ((), [])
         #: For `take_append`, which cannot import it.
         self.unpack = unpack
@@ -99,10 +107,12 @@ class InboundRpcs:
         now: float,
         wall_seconds: float,
     ) -> list[bytes] | None:
-        """Handle one message, and return the frames of its reply, message id first. None if there is no reply.
+        """Handle one message, and return its reply, starting with the message id, or None for no reply.
 
-        ``frames`` begin with the type. ``entries`` are those of an AppendEntries, unless they are among the frames.
-        Raises RemoteProtocolError if the message is not valid; then nothing has changed, except perhaps the term.
+        ``frames`` start with the type. ``entries`` holds the entries of an AppendEntries if they were split off.
+
+        Raises:
+            RemoteProtocolError: The message is invalid. No state has changed, except possibly the term.
         """
         if frames[0] == constants.FRAGMENT:
             _, _, leader_id, term, request_id, offset, size, data = Protocols.FRAGMENT.decode_request(frames)
@@ -111,9 +121,9 @@ class InboundRpcs:
                 return None
             if end < size:
                 return [message_id, *Protocols.FRAGMENT.encode_response(term, request_id, end)]
-            message_id, frames = request_id, self._fragments.take()
+            message_id, frames = request_id, self._fragments.finish()
             if not message_id or frames[0] not in (*_LOG_TYPES, constants.PACKED_APPEND):
-                raise RemoteProtocolError(f"a request of type {frames[0][:100]!r} cannot come in fragments")
+                raise RemoteProtocolError(f"a request of type {frames[0][:100]!r} cannot be fragmented")
         reply = self._handle(identity, message_id, frames, entries, now, wall_seconds)
         return None if reply is None else [message_id, *reply]
 
@@ -140,10 +150,10 @@ class InboundRpcs:
         if frames[0] == constants.PACKED_APPEND:
             frames, entries = unpacked(frames)
         if frames[0] in _LOG_TYPES:
-            # The first frames end with the leader's id and term.
+            # The first four frames include the leader's id and term.
             key = (identity, message_id, *frames[:4])
             if key == self._last[0]:
-                # A zmq-raft leader that gets no responses retries forever, and must not keep its followers that way.
+                # A zmq-raft leader that receives no replies retries forever. That must not suppress elections.
                 if is_peer_connection(identity):
                     self._raft.step_heartbeat(frames[2].decode(), decode_uint(frames[3]), now)
                 return self._last[1]
@@ -161,21 +171,21 @@ class InboundRpcs:
         else:
             _, _, leader_id, term, target_id, reason = Protocols.TRANSFER_NOTICE.decode_request(frames)
             self._check_sender(identity, leader_id)
-            self._raft.step_transfer_notice(leader_id, term, target_id, _cleaned(reason), now)
+            self._raft.step_transfer_notice(leader_id, term, target_id, _sanitize(reason), now)
         return None
 
     @staticmethod
     def is_peer_type(message_type: bytes) -> bool:
-        """Return whether messages of this type come from peers."""
+        """Return whether this message type is an RPC between peers."""
         return message_type in _TYPES
 
     def _request_vote(self, identity: bytes, frames: Sequence[bytes], now: float) -> list[bytes] | None:
-        _, _, candidate_id, term, last_index, last_term, *own = Protocols.PRE_VOTE.decode_request(frames)
-        is_pre_vote, run_id, reason = own
-        self._identities.heard(candidate_id, run_id, is_answer=False)
+        _, _, candidate_id, term, last_index, last_term, *extension = Protocols.PRE_VOTE.decode_request(frames)
+        is_pre_vote, run_id, reason = extension
+        self._identities.observe(candidate_id, run_id, is_response=False)
         self._check_sender(identity, candidate_id)
         self._check_term(candidate_id, term, now, leads=False)
-        request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _cleaned(reason or ""))
+        request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _sanitize(reason or ""))
         reply = self._raft.step_request_vote(request, now)
         if reply is None:
             return None
@@ -216,22 +226,22 @@ class InboundRpcs:
         chunk = Chunk.decode(frames)
         self._check_leader(identity, chunk.leader_id, chunk.term, now)
         if chunk.context_size is None and is_peer_connection(identity):
-            # The leader did not know yet that this peer is one of ours, which also needs the request ids.
+            # The leader has not detected yet that this peer runs zmqraft. Wait for a snapshot with request ids.
             return None
         verdict = self._raft.step_install_snapshot(chunk.leader_id, chunk.term, chunk.index, now)
         if verdict is None:
             return None
         offset: tuple[int, ...] = ()
         if verdict is SnapshotReply.NEEDED:
-            taken = self._snapshot.take(chunk, int(wall_seconds))
-            if isinstance(taken, SnapshotBase):
+            result = self._snapshot.receive(chunk, int(wall_seconds))
+            if isinstance(result, SnapshotBase):
                 self._identities.adopt(cluster_of(identity))
                 self._raft.removed.update(chunk.removed)
-                self._install(taken)
-            elif taken != chunk.offset + len(chunk.data):
-                offset = (taken,)
+                self._install(result)
+            elif result != chunk.offset + len(chunk.data):
+                offset = (result,)
         elif verdict is SnapshotReply.NOT_NEEDED and chunk.context_size is not None:
-            # The snapshot is not needed, so answer as if all of it had arrived.
+            # The snapshot is not needed, so acknowledge all of it.
             offset = (chunk.size,)
         return Protocols.INSTALL_SNAPSHOT.encode_response(self._raft.current_term, *offset)
 
@@ -241,17 +251,17 @@ class InboundRpcs:
 
     def _capabilities(self, frames: Sequence[bytes]) -> list[bytes]:
         _, _, peer_id, run_id = Protocols.CAPABILITIES.decode_request(frames)
-        answer = Protocols.CAPABILITIES.encode_response
+        encode = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
-            return answer(self._limits.append_size_max, True)
+            return encode(self._limits.append_size_max, True)
         if peer_id != self._raft.id:
-            self._identities.heard(peer_id, run_id, is_answer=False)
-        return answer(self._limits.append_size_max, True, self._identities.run_id)
+            self._identities.observe(peer_id, run_id, is_response=False)
+        return encode(self._limits.append_size_max, True, self._identities.run_id)
 
     def _check_sender(self, identity: bytes, peer_id: str) -> None:
-        """Raise RemoteProtocolError unless the sender is a member, or a zmqraft peer of this cluster.
+        """Raise `RemoteProtocolError` unless the sender is a member or a zmqraft peer of this cluster.
 
-        The configuration that makes it a member may not have arrived here yet.
+        The configuration that adds the sender may not have been replicated to this peer yet.
         """
         if peer_id == self._raft.id or not (peer_id in self._raft.configuration or is_peer_connection(identity)):
             raise RemoteProtocolError(f"the sender {peer_id[:100]!r} is not a member")
@@ -261,21 +271,21 @@ class InboundRpcs:
         self._check_term(peer_id, term, now, leads=True)
 
     def _check_term(self, peer_id: str, term: int, now: float, *, leads: bool) -> None:
-        """Refuse a request whose term is far above this peer's, but take one step towards that term.
+        """Reject a request whose term is far ahead, but advance the local term by one bounded step.
 
-        See docs/protocol.md, "Terms". This peer reaches the term of the others anyway, because they state it when it
-        asks them for a pre-vote.
+        This peer still converges on the cluster's term, because pre-vote responses carry it. See docs/protocol.md,
+        "Terms".
         """
-        nearest = self._raft.current_term + constants.TERM_STEP_MAX
-        if term > nearest:
-            self._raft.step_higher_term(peer_id, nearest, now, leads=leads)
+        term_max = self._raft.current_term + constants.TERM_STEP_MAX
+        if term > term_max:
+            self._raft.step_higher_term(peer_id, term_max, now, leads=leads)
             raise RemoteProtocolError(
-                f"term {term} is too far above the current term {nearest - constants.TERM_STEP_MAX}"
+                f"term {term} is too far above the current term {term_max - constants.TERM_STEP_MAX}"
             )
 
     @staticmethod
     def _check_terms(entries: EntryBatch, term: int, prev_index: int, prev_term: int) -> None:
-        """Check that terms never go back along the log, up to the leader's term, and that index 0 has term 0."""
+        """Check that entry terms are non-decreasing and at most the leader's term, and that index 0 has term 0."""
         if prev_term > term or (prev_index == 0 and prev_term != 0):
             raise RemoteProtocolError(
                 f"the previous entry {prev_index} cannot have term {prev_term} in a message of term {term}"

@@ -1,7 +1,7 @@
-"""Everything that this peer knows about another one in its present role and term.
+"""Per-peer RPC state: outstanding requests, timeouts, capabilities and the bandwidth estimate.
 
-A new role or term starts with new objects, and so does a member that is added again. So there is never anything old to
-clear.
+The object is replaced when the local role or term changes and when a member is added again, so stale state never has to
+be cleared.
 """
 
 from __future__ import annotations
@@ -17,101 +17,106 @@ from zmqraft.protocol import EntryBatch, encode_uint
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 
-#: The first frames of a message, and the entries in the frames after them.
+#: The header frames of a message, and the entries that follow them.
 Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
 
-#: How many requests may be outstanding to one of our own peers. It gets the second one while it syncs the first.
+#: Maximum outstanding requests to a zmqraft peer. It receives the second while it syncs the first.
 _WINDOW = 2
-#: Messages grow while they occupy the link for less than half of this many seconds, and shrink if they take longer.
+#: Target transfer time of a message, in seconds. Messages grow below half of it, and shrink above it.
 _TRANSFER_TIME = 0.07
-#: A slow response to a whole request may be due to the disk, so it does not shrink messages below this many bytes.
+#: A slow response to an unfragmented request may be disk latency, so it never shrinks messages below this size.
 _BATCH_SIZE_MIN = 64 * 1024
-#: After this many seconds without a large message, the bandwidth is measured anew (as in TCP's slow start).
+#: Seconds without a large message after which the bandwidth estimate is reset, as in TCP slow start.
 _BANDWIDTH_TTL = 10.0
-#: A large request to a zmq-raft peer is retried with backoff, up to this many seconds apart.
+#: Maximum backoff between retries of a large request to a zmq-raft peer, in seconds.
 _BACKOFF_MAX = 5.0
-#: How often `RemotePeer.round_trip` is measured, in seconds. In between, an idle leader leaves answers unread for a
-#: while, so they would seem slow.
+#: Seconds between samples of `RemotePeer.round_trip`. In between, an idle leader defers reading replies, which would
+#: inflate the measurement.
 _MEASURE_INTERVAL = 1.0
-#: How long to wait before asking a peer again whether it is ours, in seconds. Doubles each time, up to the maximum.
-_ASK_DELAY = 0.2
-_ASK_DELAY_MAX = 60.0
+#: Initial and maximum delay between Capabilities requests, in seconds. The delay doubles each time.
+_QUERY_DELAY = 0.2
+_QUERY_DELAY_MAX = 60.0
 
 
 class RemotePeer:
     """Another peer and the outstanding requests to it (docs/protocol.md, "Between peers"). Times are in seconds.
 
-    A reply counts only if it has the id of an outstanding request, so late replies are dropped. Requests arrive in
-    order or not at all, so a reply also answers the requests before it.
+    A reply counts only if its id matches an outstanding request, so late replies are dropped. Requests arrive in order
+    or not at all, so a reply also acknowledges all earlier requests.
+
+    Args:
+        peer_id: The id of the other peer.
+        size_min: The initial and smallest `append_size`, in bytes.
+        message_ids: The sequence of message ids, which outlives this object.
+        progress: The peer's replication progress, if the local peer is the leader. Owned by the Raft core.
+        previous: The object that this one replaces.
     """
 
     def __init__(
         self,
         peer_id: str,
         size_min: int,
-        numbers: Iterator[int],
+        message_ids: Iterator[int],
         progress: Progress | None = None,
         previous: RemotePeer | None = None,
     ) -> None:
-        """``size_min`` is the smallest `append_size`. ``numbers`` yields the message ids. ``previous`` is the object
-        that this one replaces."""
         self.id = peer_id
-        #: What a leader knows about this peer's log. Belongs to the core.
         self.progress = progress
-        self._numbers = numbers
-        #: Since when responses are overdue; infinity if anything has arrived since then.
+        self._message_ids = message_ids
+        #: When responses became overdue; infinity if any message has arrived since.
         self.silent_since: float = math.inf if previous is None else previous.silent_since
-        #: The requests without an answer, oldest first: (message, timeout, bytes of entries or snapshot, send time).
+        #: Unacknowledged requests, oldest first: (message, timeout, payload bytes, send time).
         self.outstanding: deque[tuple[Message, float, int, float]] = deque()
-        #: The newest of them, if it is sent in fragments.
+        #: The newest request, if it is fragmented.
         self.fragments: OutgoingFragments | None = None
-        #: Changes with each request or fragment that is sent. A ping returns it; see `pinged`.
+        #: Incremented for each request or fragment sent. Pings echo it; see `receive_ping_reply`.
         self.token: int = 0 if previous is None else previous.token + 1
-        #: Whether the outstanding requests are known to be lost, and whether the peer has said that it is not admitted.
+        #: Whether the outstanding requests are known to be lost, and whether the peer rejected them as not admitted.
         self.is_lost = self.is_recovering = False
         self._size_min = size_min
-        # The round trip of an empty message, when the last response came, and when the last one to a large message did.
+        # The round-trip time of an empty message, and the times of the last reply and the last reply to a large
+        # message.
         self._latency = 0.0
-        self._answered_at = self._loaded_at = -math.inf
-        #: When the oldest outstanding request is overdue; infinity if there is none.
+        self._replied_at = self._loaded_at = -math.inf
+        #: When the oldest outstanding request times out; infinity if there is none.
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
         self.snapshot: OutgoingSnapshot | None = None
-        #: Until when a snapshot waits for the peer to say whether it is ours; infinity if none waits.
+        #: When a pending snapshot stops waiting for the Capabilities response; infinity if none is pending.
         self.snapshot_at = math.inf
-        #: How many seconds a recent answer took, including the peer's sync. None before the first one.
+        #: A recent round-trip time, including the peer's sync. None before the first reply.
         self.round_trip: float | None = None
-        #: When to measure that again.
+        #: When to take the next sample.
         self.measure_at = -math.inf
-        self.forget_capabilities()
+        self.reset_capabilities()
 
-    def forget_capabilities(self) -> None:
-        """Forget whether the peer is ours, because another program may answer next under the same id."""
-        #: How many bytes of entries one of our own peers takes in one message. None if it is not known to be ours.
+    def reset_capabilities(self) -> None:
+        """Reset the capabilities, because the next process under this id may be a different implementation."""
+        #: The most bytes of entries that the peer accepts per message. None unless it is known to run zmqraft.
         self.append_size_max: int | None = None
-        #: How many it gets at present; see `_adapt`.
+        #: The current message size in bytes; see `_adapt`.
         self.append_size = self._size_min
-        #: When to ask whether it is ours.
-        self.ask_at = -math.inf
-        self._ask_delay = _ASK_DELAY
+        #: When the next Capabilities request may be sent.
+        self.query_at = -math.inf
+        self._query_delay = _QUERY_DELAY
 
-    def ask_soon(self, now: float) -> None:
-        """End the backoff of `asked` for a peer that does not respond to anything: it may just be down."""
-        self.ask_at, self._ask_delay = min(self.ask_at, now + _ASK_DELAY), _ASK_DELAY
+    def reset_query_backoff(self, now: float) -> None:
+        """Reset the backoff of Capabilities requests. A peer that responds to nothing may simply be down."""
+        self.query_at, self._query_delay = min(self.query_at, now + _QUERY_DELAY), _QUERY_DELAY
 
-    def asked(self, now: float) -> None:
-        """Note that the peer was asked whether it is ours. It need not answer."""
-        self.ask_at = now + self._ask_delay
-        self._ask_delay = min(2 * self._ask_delay, _ASK_DELAY_MAX)
+    def query_sent(self, now: float) -> None:
+        """Back off after a Capabilities request, which zmq-raft peers ignore."""
+        self.query_at = now + self._query_delay
+        self._query_delay = min(2 * self._query_delay, _QUERY_DELAY_MAX)
 
     @property
     def is_zmqraft(self) -> bool:
-        """Whether the peer is known to understand our own messages."""
+        """Whether the peer is known to support the zmqraft extensions."""
         return self.append_size_max is not None
 
     @property
     def has_capacity(self) -> bool:
-        """Whether another request may be sent before the outstanding ones are answered."""
+        """Whether the window allows another request."""
         outstanding = len(self.outstanding)
         if not outstanding:
             return True
@@ -120,7 +125,7 @@ class RemotePeer:
         return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
     def fits(self, size: int, now: float) -> bool:
-        """Return whether the link is known to carry so many bytes between two heartbeats."""
+        """Return whether the link is estimated to carry ``size`` bytes within a heartbeat interval."""
         if now > self._loaded_at + _BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
@@ -128,8 +133,8 @@ class RemotePeer:
     def request(
         self, frames: Sequence[bytes], entries: EntryBatch | None, timeout: float, now: float, size: int = 0
     ) -> Message:
-        """Add a request with ``size`` bytes of entries or snapshot, and return its message, id first."""
-        message = ([encode_uint(next(self._numbers) % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
+        """Register a request with ``size`` bytes of payload, and return its message with the id prepended."""
+        message = ([encode_uint(next(self._message_ids) % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
         self.token += 1
         self.outstanding.append((message, timeout, size, now))
         if len(self.outstanding) == 1:
@@ -138,11 +143,11 @@ class RemotePeer:
 
     @property
     def may_resend(self) -> bool:
-        """Whether a retry is simply the same message again. After a loss, large ones start over with a probe."""
+        """Whether a retry can retransmit the same message. A large request that was lost restarts with a probe."""
         return len(self.outstanding) == 1 and not (self.is_lost and self.outstanding[0][2] > self._size_min)
 
     def resend(self, now: float) -> Message:
-        """Return the oldest outstanding request, to be sent again."""
+        """Restart the timeout of the oldest outstanding request, and return it for retransmission."""
         message, timeout, size, sent_at = self.outstanding[0]
         if size > self._size_min:
             timeout = max(timeout, min(now - sent_at, _BACKOFF_MAX))
@@ -151,25 +156,25 @@ class RemotePeer:
         return message
 
     def lost(self, now: float) -> None:
-        """Note that no response to the outstanding requests will come."""
+        """Mark the outstanding requests as lost, so that they are retried immediately."""
         if self.outstanding:
             self.deadline, self.is_lost = now, True
 
-    def pinged(self, token: int, now: float) -> None:
-        """Handle the response to a ping. Responses keep their order, so what was sent before and has none is lost."""
+    def receive_ping_reply(self, token: int, now: float) -> None:
+        """Handle a ping reply. Replies are ordered, so requests that preceded the ping and have no reply are lost."""
         if token == self.token:
             self.lost(now)
 
     def next_fragment(self, now: float) -> tuple[bytes, int, int, bytes] | None:
         """Return the message id, offset, total size and data of the fragment to send now, if any."""
         fragments = self.fragments
-        if fragments is None or (fragment := fragments.take(self.append_size, now)) is None:
+        if fragments is None or (fragment := fragments.next_fragment(self.append_size, now)) is None:
             return None
         self.token += 1
         self.deadline = now + self.outstanding[0][1]
         return fragments.message_id, fragment[0], fragments.size, fragment[1]
 
-    def fragment_arrived(self, message_id: bytes, offset: int, now: float) -> None:
+    def receive_fragment_reply(self, message_id: bytes, offset: int, now: float) -> None:
         """Handle the response to a fragment."""
         fragments = self.fragments
         if fragments is None or message_id != fragments.message_id or not (last := fragments.acknowledge(offset)):
@@ -180,42 +185,42 @@ class RemotePeer:
         self._adapt(size, sent_at, now, self._size_min)
 
     def _adapt(self, size: int, sent_at: float, now: float, size_min: int) -> None:
-        """Follow the bandwidth, after a response to a message of ``size`` bytes."""
+        """Adapt `append_size` to the bandwidth, after a reply to a message of ``size`` bytes."""
         if 2 * size > self.append_size:
-            seconds = now - max(sent_at + self._latency, self._answered_at)
+            seconds = now - max(sent_at + self._latency, self._replied_at)
             if seconds < _TRANSFER_TIME / 2:
                 self.append_size = min(2 * self.append_size, PACKED_APPEND_SIZE_MAX)
             elif seconds > _TRANSFER_TIME and self.append_size > size_min:
                 self.append_size //= 2
         if size >= self._size_min or 2 * size > self.append_size:
             self._loaded_at = now
-        self._answered_at = now
+        self._replied_at = now
 
     def acknowledged_by(self, message_id: bytes) -> int:
-        """Return how many outstanding requests, from the oldest on, a reply with this id answers; 0 if none."""
+        """Return how many of the oldest outstanding requests a reply with this id acknowledges; 0 if none."""
         for number, (message, *_) in enumerate(self.outstanding, 1):
             if message[0][0] == message_id:
                 return number
         return 0
 
-    def close_requests(self, number: int, now: float) -> None:
-        """Remove the oldest requests, which are answered. The timeout of the next one starts now."""
+    def close_requests(self, count: int, now: float) -> None:
+        """Remove the ``count`` oldest requests as acknowledged, and start the timeout of the next one."""
         outstanding = self.outstanding
         _, _, size, sent_at = outstanding[0]
         if now >= self.measure_at:
             self.round_trip, self.measure_at = now - sent_at, now + _MEASURE_INTERVAL
         if 2 * size > self._size_min and self.fragments is None:
             self._adapt(size, sent_at, now, _BATCH_SIZE_MIN)
-        for _ in range(number):
+        for _ in range(count):
             outstanding.popleft()
         self.silent_since = math.inf
         if outstanding:
             self.deadline = now + outstanding[0][1]
         else:
-            self.give_up()
+            self.abandon_requests()
 
-    def give_up(self) -> None:
-        """Forget all outstanding requests, so that replies to them no longer count."""
+    def abandon_requests(self) -> None:
+        """Drop all outstanding requests, so that replies to them are ignored."""
         self.outstanding.clear()
         self.deadline, self.fragments = math.inf, None
         self.is_lost = self.is_recovering = False

@@ -1,11 +1,12 @@
-"""Transfers a snapshot from a leader to a peer in chunks. After an interruption, the transfer continues where it was.
+"""Resumable, chunked transfer of a snapshot from the leader to a follower.
 
-See section 7 of the paper, and InstallSnapshot in docs/protocol.md, "Messages". Between our own peers,
-OwnInstallSnapshot also transfers what the data of the snapshot does not contain: its bytes are the context
-(`zmqraft.storage.snapshot.context`), then the data.
+Between zmqraft peers, the extended InstallSnapshot also carries metadata: the transferred bytes are the context
+(`zmqraft.storage.snapshot.context`) followed by the data.
 
-A transfer is identified by its leader, term, index and size. A chunk of another transfer is accepted only at offset 0.
-Otherwise the reply is offset 0.
+A transfer is identified by its leader, term, index and size. A chunk of a different transfer is accepted only at offset
+0; otherwise the reply requests offset 0.
+
+See the Raft paper, §7, and InstallSnapshot in docs/protocol.md, "Messages".
 """
 
 from __future__ import annotations
@@ -21,16 +22,15 @@ from zmqraft.errors import InvariantError, RemoteProtocolError
 from zmqraft.protocol import Protocols
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 
-#: The context of a snapshot is kept in memory until it is complete. It has 20 bytes per request id, so 50 million fit.
+#: Limit on a snapshot context, which is buffered in memory. At 20 bytes per request id, it holds 50 million.
 _CONTEXT_SIZE_MAX = 1 << 30
 
 
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
-    """Return what a snapshot of the entry at ``index`` says about request ids.
+    """Return ``requests_forgotten_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
 
-    The result is `SnapshotContext.requests_forgotten_until` and `SnapshotContext.request_ids`. If ``in_full`` is not
-    set, the snapshot counts the ids as forgotten instead of listing them, which takes no room. Ids from the
-    future are always listed, or the receiver would refuse every update until then.
+    Without ``in_full``, the ids are declared evicted instead of listed, which saves space. Ids with future timestamps
+    are always listed, because the receiver would otherwise reject every update until that time.
     """
     requests = log.request_index
     if in_full:
@@ -40,35 +40,37 @@ def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, byt
 
 
 class OutgoingSnapshot:
-    """One snapshot that is being sent to one peer. Its chunks arrive in order or not at all."""
+    """A snapshot transfer to one follower. Chunks arrive in order or not at all.
+
+    Args:
+        snapshot: The snapshot to send.
+        is_extended: Whether to use the extended InstallSnapshot, which requires a zmqraft follower.
+        requests_forgotten_until: A lower bound for the field of that name in the transferred context.
+
+    Raises:
+        StorageError: The context cannot be read.
+    """
 
     def __init__(self, snapshot: SnapshotBase, *, is_extended: bool, requests_forgotten_until: int = 0) -> None:
-        """``is_extended`` means that the peer is known to be ours. Such a peer learns that the request ids up to
-        ``requests_forgotten_until`` may be forgotten, if the snapshot does not say so itself. Raises StorageError if
-        the context cannot be read."""
         self._snapshot = snapshot
-        #: Whether it is sent in OwnInstallSnapshot messages.
+        self.index = snapshot.index
         self.is_extended = is_extended
         context = snapshot.context
         forgotten_until = max(context.requests_forgotten_until, requests_forgotten_until)
         self._context = (
             encode_context(replace(context, requests_forgotten_until=forgotten_until)) if is_extended else b""
         )
-        # Four offsets: up to where the peer has acknowledged the data, where the next chunk begins, up to where data
-        # was ever sent, and where each outstanding chunk ends.
+        self._size = len(self._context) + snapshot.size
+        # Offsets: the end of the acknowledged data, the start of the next chunk, the highest offset ever sent, and the
+        # end of each outstanding chunk.
         self._acknowledged = 0
         self._next = 0
         self._sent = 0
         self._ends: deque[int] = deque()
-        # Whether the peer has data that this transfer has not sent.
-        self._is_unknown = False
-        #: How often the outstanding chunks were repeated.
-        self.repeats = 0
-
-    @property
-    def index(self) -> int:
-        """The index of the last entry in the snapshot."""
-        return self._snapshot.index
+        # Whether the follower holds data from another transfer, which it must discard.
+        self._needs_reset = False
+        #: Consecutive retries of the outstanding chunks.
+        self.retries = 0
 
     @property
     def is_in_flight(self) -> bool:
@@ -77,103 +79,91 @@ class OutgoingSnapshot:
 
     @property
     def has_more(self) -> bool:
-        """Whether there is a chunk to send: the first one, which may be empty, or data that was not sent yet."""
+        """Whether there is a chunk to send. An empty snapshot has one empty chunk."""
         return not self._ends or self._next < self._size
-
-    @property
-    def _size(self) -> int:
-        return len(self._context) + self._snapshot.size
 
     def next_chunk(
         self, size_max: int, secret: bytes, leader_id: str, term: int, removed: Iterable[str] = ()
     ) -> list[bytes]:
-        """Return the frames of the next request, beginning with the type. Its chunk has at most ``size_max`` bytes.
+        """Return the frames of the next request, starting with the type, with at most ``size_max`` bytes of data.
 
-        Raises StorageError.
+        Raises:
+            StorageError: The snapshot cannot be read.
         """
         size, offset = self._size, self._next
         chunk = self._read(offset, size_max)
-        if self._is_unknown:
-            # This looks like the beginning of another snapshot, so that the peer drops what it has.
+        if self._needs_reset:
+            # A different size makes this look like a new transfer, so the follower discards its partial data.
             size, chunk = size + 1, chunk[:1]
         self._next += len(chunk)
         self._sent = max(self._sent, self._next)
         self._ends.append(self._next)
         protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if self.is_extended else Protocols.INSTALL_SNAPSHOT
-        own = (len(self._context), sorted(removed)) if self.is_extended else ()
-        return protocol.encode_request(
-            protocol.message_type,
-            secret,
-            leader_id,
-            term,
-            self._snapshot.index,
-            self._snapshot.term,
-            offset,
-            size,
-            chunk,
-            *own,
-        )
+        values = (leader_id, term, self.index, self._snapshot.term, offset, size, chunk)
+        extension = (len(self._context), sorted(removed)) if self.is_extended else ()
+        return protocol.encode_request(protocol.message_type, secret, *values, *extension)
 
     def _read(self, offset: int, size_max: int) -> bytes:
-        behind = offset - len(self._context)
-        if behind >= 0:
-            return self._snapshot.read(behind, size_max)
+        data_offset = offset - len(self._context)
+        if data_offset >= 0:
+            return self._snapshot.read(data_offset, size_max)
         chunk = self._context[offset : offset + size_max]
         return chunk + self._snapshot.read(0, size_max - len(chunk))
 
-    def answered(self, count: int, offset: int | None) -> bool:
-        """Handle the reply to the ``count`` oldest outstanding chunks. Returns whether the peer has the whole snapshot.
+    def acknowledge(self, count: int, offset: int | None) -> bool:
+        """Handle the reply to the ``count`` oldest outstanding chunks. Return whether the transfer is complete.
 
-        ``offset`` is where to continue; None means after the last of these chunks.
+        ``offset`` is where the follower expects the next chunk; None means directly after these chunks.
 
-        If a snapshot has the same index, term and size as one from another leader, a peer of zmq-raft continues that
-        one, although the bytes may differ (docs/faults.md, row W5). So it is made to drop what it has. The same goes
-        for one of our own peers if it has more than this transfer has sent.
+        A zmq-raft follower resumes another leader's transfer if index, term and size are equal, although the bytes may
+        differ (docs/faults.md, row W5). So it is forced to discard its partial data. The same applies to a zmqraft
+        follower that has more data than this transfer has sent.
 
-        Raises InvariantError if fewer chunks are outstanding.
+        Raises:
+            InvariantError: Fewer than ``count`` chunks are outstanding.
         """
         if not 1 <= count <= len(self._ends):
             raise InvariantError(
                 f"the follower has acknowledged {count} chunks, but only {len(self._ends)} were outstanding"
             )
-        self.repeats = 0
+        self.retries = 0
         for _ in range(count - 1):
             self._ends.popleft()
         end = self._ends.popleft()
-        was_unknown, self._is_unknown = self._is_unknown, False
-        if was_unknown:
-            self._go_to(0)
+        was_reset, self._needs_reset = self._needs_reset, False
+        if was_reset:
+            self._seek(0)
         elif offset is None or offset == end:
             self._acknowledged = end
             return end >= self._size
         elif offset < end:
-            # The chunks after this one are refused as well.
-            self._go_to(offset)
+            # The later chunks in flight will be rejected too.
+            self._seek(offset)
         elif self.is_extended and offset >= self._size:
             self._ends.clear()
             return True
         elif not (self.is_extended and offset <= self._sent):
-            self._go_to(0)
-            self._is_unknown = True
+            self._seek(0)
+            self._needs_reset = True
         elif offset > self._next:
-            # The chunks had arrived, and only the replies were lost.
-            self._go_to(offset)
+            # The chunks arrived, and only the replies were lost.
+            self._seek(offset)
         return False
 
     def lost(self) -> None:
-        """Give up the outstanding chunks, and continue after the data that the peer has acknowledged."""
-        self._go_to(self._acknowledged)
+        """Abandon the outstanding chunks, and resume after the acknowledged data."""
+        self._seek(self._acknowledged)
 
-    def _go_to(self, offset: int) -> None:
+    def _seek(self, offset: int) -> None:
         self._acknowledged = self._next = offset
         self._ends.clear()
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A decoded InstallSnapshot or OwnInstallSnapshot request.
+    """A decoded InstallSnapshot request, plain or extended.
 
-    InstallSnapshot has no `context_size`. A learner adds what it knows of the context.
+    The plain form has no `context_size`. A learner supplies `configuration` and `requests` from separate RPCs instead.
     """
 
     leader_id: str
@@ -184,7 +174,7 @@ class Chunk:
     size: int
     data: bytes
     context_size: int | None = None
-    #: See `Raft.removed`. The snapshot replaces the entries that tell of them.
+    #: See `Raft.removed`. Sent explicitly, because the snapshot replaces the entries that record the removals.
     removed: Sequence[str] = ()
     configuration: tuple[int, Any] | None = None
     #: The result of `requests_up_to` for the snapshot, if it is known without a context.
@@ -192,16 +182,14 @@ class Chunk:
 
     @classmethod
     def decode(cls, frames: Sequence[bytes]) -> Chunk:
-        """Decode a request, whose first frame is the type.
+        """Decode a request whose first frame is the type.
 
-        Raises RemoteProtocolError if it does not decode, or if its numbers contradict each other.
+        Raises:
+            RemoteProtocolError: The request is malformed or inconsistent.
         """
         is_extended = frames[0] == constants.EXTENDED_INSTALL_SNAPSHOT
-        chunk = cls(
-            *(Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT).decode_request(
-                frames
-            )[2:]
-        )
+        protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
+        chunk = cls(*protocol.decode_request(frames)[2:])
         if not (chunk.index >= 1 and 1 <= chunk.index_term <= chunk.term):
             raise RemoteProtocolError(
                 f"a snapshot cannot have index {chunk.index} and term {chunk.index_term} in a message of term "
@@ -217,7 +205,7 @@ class Chunk:
 
     @property
     def key(self) -> tuple[object, ...]:
-        """What identifies a transfer."""
+        """The identity of the transfer that this chunk belongs to."""
         return (self.leader_id, self.term, self.index, self.index_term, self.size, self.context_size)
 
 
@@ -229,33 +217,32 @@ class IncomingSnapshot:
         self._key: tuple[object, ...] = ()
         self._context = bytearray()
         self._receiver: SnapshotReceiver | None = None
-        self._offset = 0
+        #: Bytes of the current transfer received so far.
+        self.offset = 0
 
-    @property
-    def offset(self) -> int:
-        """How many bytes of the current snapshot have arrived."""
-        return self._offset
+    def receive(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
+        """Write a chunk. Return the next expected offset, or the snapshot once it is complete.
 
-    def take(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
-        """Take a chunk. Returns the offset at which to continue, or the complete snapshot.
+        The complete snapshot is on disk, but not installed in the log yet. ``now_seconds`` is Unix time.
 
-        The complete snapshot is on disk, but does not belong to the log yet. ``now_seconds`` is the time since the
-        epoch. Raises RemoteProtocolError if the context or the index is not valid, and StorageFailedError.
+        Raises:
+            RemoteProtocolError: The context or the index is invalid.
+            StorageFailedError: The chunk cannot be written.
         """
         if chunk.key != self._key:
             self.abort()
             if chunk.offset:
                 return 0
             self._key = chunk.key
-        if chunk.offset != self._offset:
-            return self._offset
+        if chunk.offset != self.offset:
+            return self.offset
         try:
-            return self._take(chunk, now_seconds)
+            return self._write(chunk, now_seconds)
         except ValueError as error:
             self.abort()
             raise RemoteProtocolError(f"cannot receive the snapshot: {error}") from error
 
-    def _take(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
+    def _write(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
         data, context_size = memoryview(chunk.data), chunk.context_size or 0
         missing = context_size - len(self._context)
         self._context += data[:missing]
@@ -263,20 +250,20 @@ class IncomingSnapshot:
             if chunk.context_size is not None:
                 context = parse_context(bytes(self._context))
             else:
-                context = self._context_without(chunk, now_seconds)
+                context = self._fallback_context(chunk, now_seconds)
             self._receiver = self._log.begin_receive(chunk.index, chunk.index_term, chunk.size - context_size, context)
-        self._offset += len(data)
+        self.offset += len(data)
         if self._receiver is None:
-            return self._offset
+            return self.offset
         self._receiver.write(data[max(missing, 0) :])
-        if self._offset < chunk.size:
-            return self._offset
+        if self.offset < chunk.size:
+            return self.offset
         snapshot = self._receiver.finish()
-        self._forget()
+        self._reset()
         return snapshot
 
-    def _context_without(self, chunk: Chunk, now_seconds: int) -> SnapshotContext:
-        """Return what is known of the context of a snapshot that has arrived without one."""
+    def _fallback_context(self, chunk: Chunk, now_seconds: int) -> SnapshotContext:
+        """Build a partial context for a snapshot that was sent without one."""
         context = SnapshotContext.unknown(max(now_seconds, self._log.request_index.newest_seconds or 0))
         if chunk.requests is not None:
             forgotten_until, request_ids = chunk.requests
@@ -288,13 +275,13 @@ class IncomingSnapshot:
         return context
 
     def abort(self) -> None:
-        """Drop the current snapshot."""
+        """Discard the current transfer."""
         if self._receiver is not None:
             self._receiver.abort()
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._key = ()
         self._context = bytearray()
         self._receiver = None
-        self._offset = 0
+        self.offset = 0
