@@ -220,7 +220,7 @@ class Engine:
     def members(self, now: float) -> list[tuple[str, str]]:
         """Return the (id, URL) of every possible member. A member whose URL is changing appears twice."""
         configuration = self.raft.configuration
-        return [*(configuration.old or ()), *configuration.peers, *self._outbound.named_members(now)]
+        return [*(configuration.old or ()), *configuration.peers, *self._outbound.reported_members(now)]
 
     def zmq_raft_members(self) -> list[str]:
         """Return the members that may run zmq-raft, and keep probing them for their capabilities.
@@ -228,8 +228,8 @@ class Engine:
         Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
         """
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
-        if self._outbound.must_know_all == all(members.values()):
-            self._outbound.must_know_all = not self._outbound.must_know_all
+        if self._outbound.queries_all == all(members.values()):
+            self._outbound.queries_all = not self._outbound.queries_all
             self.fast_path.suspend()
         return [
             id
@@ -455,7 +455,7 @@ class Engine:
                 self._poller.receive(peer_id, frames, now)
                 if (report := self._poller.reports.get(peer_id)) is not None:
                     self.raft.removed.update(report.record.removed)
-            elif frames and self._catch_up.is_answer(frames):
+            elif frames and self._catch_up.is_response(frames):
                 self._catch_up.receive(peer_id, frames, now, self._clock.latest)
             else:
                 has_work = self._outbound.receive_reply(peer_id, frames, now)
@@ -622,7 +622,7 @@ class Engine:
         entry = LogEntry(index, self.raft.current_term, EntryType.CONFIG, change.request_id, encode_json(value))
         logger.info("%s: proposing a configuration at index %d: %s", self.settings.id, index, value)
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
-        self._outbound.follow([*self._outbound.peers])
+        self._outbound.set_peers([*self._outbound.peers])
         self.writer.write()
 
     # --- second half of an iteration: sync and send -------------------------------------------------------------------
@@ -666,7 +666,7 @@ class Engine:
             self._outbound.notify(actions, *notice)
         if not self.transfer.is_silent:
             self._outbound.send(actions, now, entries_only=False)
-            self._outbound.ask(actions, now)
+            self._outbound.send_queries(actions, now)
             actions += self._poller.poll(self._polled, now)
             if self._catch_up.is_needed(now):
                 for peer_id, frames in self._catch_up.next_messages(self._log_sources(), now):
@@ -711,7 +711,7 @@ class Engine:
             return
         self._link_sources, self._polled = sources, polled
         urls = {id: url for id, url in learned.items() if id != raft.id} | raft.peer_urls
-        self._outbound.follow(urls)
+        self._outbound.set_peers(urls)
         self.link_urls = urls | polled
 
     def _log_sources(self) -> list[str]:

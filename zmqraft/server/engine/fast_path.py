@@ -85,7 +85,7 @@ class FastPath:
             self.until = min(
                 now + _IDLE_FACTOR * self._limits.fast_path_s,
                 clients.next_deadline(),
-                self._outbound.next_probe_at(),
+                self._outbound.next_query_at(),
                 self._poller.deadline,
             )
 
@@ -110,7 +110,7 @@ class FastPath:
         return (
             self._is_idle_leader(now)
             and now < min(self._clients.next_deadline(), self._poller.deadline)
-            and self._outbound.knows_all
+            and self._outbound.all_zmqraft
         )
 
     def idle_until(self, now: float) -> float:

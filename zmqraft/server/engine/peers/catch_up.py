@@ -160,7 +160,7 @@ class CatchUp:
             self._transfer_until, self._request_at = -math.inf, min(self._request_at, now + _SEARCH_DELAY)
 
     @staticmethod
-    def is_answer(frames: Sequence[bytes]) -> bool:
+    def is_response(frames: Sequence[bytes]) -> bool:
         """Return whether a message is a response to a catch-up request."""
         return len(frames[0]) == _ID_SIZE and _ENTRIES_TAG <= frames[0][-1] <= _PROBE_TAG
 

@@ -104,12 +104,12 @@ class OutboundRpcs:
         self._sent_to: set[str] = set()
         self._reconnect_at: dict[str, float] = {}
         #: Whether to request the capabilities of all unidentified peers, even when this peer is not the leader.
-        self.must_know_all = False
+        self.queries_all = False
         # Updates to forward to the leader. They accumulate while a batch is in flight.
         self._forwarded: deque[tuple[bytes, bytes]] = deque()
         # Cache of the last append, which most followers share: the key, then the result of `_encode_append`.
         self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = (None, [], EntryBatch.empty(1), None)
-        #: Whether a request has timed out since the last call of `next_probe_at`, which may make a query due.
+        #: Whether a request has timed out since the last call of `next_query_at`, which may make a query due.
         self.has_retried = False
         self._query_config_at = -math.inf
         # The members reported by another peer, and when that report expires.
@@ -135,11 +135,11 @@ class OutboundRpcs:
         return peer is not None and peer.is_zmqraft
 
     @property
-    def knows_all(self) -> bool:
+    def all_zmqraft(self) -> bool:
         """Whether all other peers are known to support the zmqraft extensions."""
         return None not in [peer.append_size_max for peer in self.peers.values()]
 
-    def named_members(self, now: float) -> Sequence[tuple[str, str]]:
+    def reported_members(self, now: float) -> Sequence[tuple[str, str]]:
         """Return the members recently reported by another peer, if this peer uses keys and has no leader.
 
         This peer may have missed a key rotation, and would then reject a leader with a new key. Call this often: the
@@ -152,7 +152,7 @@ class OutboundRpcs:
 
     # --- new peers, roles and terms ---------------------------------------------------------------------------------
 
-    def follow(self, peer_ids: Collection[str]) -> None:
+    def set_peers(self, peer_ids: Collection[str]) -> None:
         """Set the ids of the other peers, and reset the state of those that the core has added again."""
         for peer_id in [peer_id for peer_id in self.peers if peer_id not in peer_ids]:
             del self.peers[peer_id]
@@ -479,7 +479,7 @@ class OutboundRpcs:
             self._raft.appends_lost(peer.id)
         return self._message_to(peer, now, unwritten)
 
-    def ask(self, actions: list[LinkAction], now: float) -> None:
+    def send_queries(self, actions: list[LinkAction], now: float) -> None:
         """Request capabilities and the configuration where they are unknown.
 
         The Capabilities request skips peers that were sent a message in this iteration. It would be dropped if that
@@ -500,8 +500,8 @@ class OutboundRpcs:
             request = [_CONFIG_ID, *self._encode(Protocols.REQUEST_CONFIG)]
             actions.append(LinkAction(peer_id, (request, None), keep=self._raft.role is Role.CANDIDATE))
 
-    def next_probe_at(self) -> float:
-        """Return when `ask` is next due. The result holds until a peer sends a message or `has_retried` is set."""
+    def next_query_at(self) -> float:
+        """Return when `send_queries` is next due. Valid until a peer sends a message or `has_retried` is set."""
         self.has_retried = False
         return min([peer.query_at for peer in self.peers.values() if self._needs_query(peer)], default=math.inf)
 
@@ -513,7 +513,7 @@ class OutboundRpcs:
         return now >= peer.query_at and self._needs_query(peer)
 
     def _needs_query(self, peer: RemotePeer) -> bool:
-        is_unknown = self.must_know_all and not self._identities.is_zmqraft(peer.id)
+        is_unknown = self.queries_all and not self._identities.is_zmqraft(peer.id)
         is_unknown = is_unknown or self._identities.is_new_run(peer.id)
         return is_unknown or (self._raft.is_leader and not peer.is_zmqraft)
 
