@@ -1,4 +1,4 @@
-"""Peers that run a state machine of your own. Start with `build_peer` and `Settings`."""
+"""Peers that run a custom state machine. Start with `build_peer` and `Settings`."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
     from zmqraft.storage import FileLog, RaftPersistence
 
+    RpcSocket = ZmqRpcSocket
+
 __all__ = [
     "BroadcastSettings",
     "BroadcastStateMachine",
@@ -29,6 +31,7 @@ __all__ = [
     "FileLog",
     "PeerAddress",
     "RaftPersistence",
+    "RpcSocket",
     "Settings",
     "WebMonitorSettings",
     "ZmqRaft",
@@ -47,7 +50,8 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import the rest when it is used: commands that are clients need only the settings."""
+    """Import the runtime lazily, because client commands need only the settings."""
+    name = "ZmqRpcSocket" if name == "RpcSocket" else name
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

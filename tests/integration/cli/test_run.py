@@ -163,10 +163,10 @@ def test_what_is_in_use_by_a_running_peer(one: Path, tmp_path: Path) -> None:
         free = f"127.0.0.1:{free_ports(1)[0]}"
         assert_fails_in_one_line(run_command("run", "-c", one, "a", "-b", free), data)
         other = write_config(tmp_path / "other", [["a", settings.peers[0].url]])
-        assert_fails_in_one_line(run_command("run", "-c", other, "a"), settings.peers[0].url, "another program uses")
+        assert_fails_in_one_line(run_command("run", "-c", other, "a"), settings.peers[0].url, "another process uses")
         pub = str(settings.broadcast.url)
         assert_fails_in_one_line(
-            run_command("run", "-c", other, "a", "-b", free, "-p", pub), pub, "another program uses"
+            run_command("run", "-c", other, "a", "-b", free, "-p", pub), pub, "another process uses"
         )
     # The failed starts have not bound the peer's id to the wrong url.
     with build_peer(load_settings(write_config(tmp_path / "other", [["a", f"tcp://{free}"]]), id="a")):

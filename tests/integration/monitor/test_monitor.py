@@ -30,9 +30,9 @@ from zmqraft.monitor import source as source_module
 from zmqraft.monitor.cluster import Changes, merged
 from zmqraft.monitor.server import serving
 from zmqraft.monitor.source import AnyPeer
-from zmqraft.protocol.connections import connected_hosts
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import WebMonitorSettings
+from zmqraft.server.transport.connection_limits import connected_hosts
 
 ROOT = Path(__file__).parents[3]
 

@@ -549,7 +549,7 @@ def test_a_second_start_does_not_harm_a_running_peer(tmp_path: Path) -> None:
 def test_the_objects_are_free_after_a_failed_start(tmp_path: Path) -> None:
     peers, shop = addresses(1), Shop()
     with Peer("a", peers, Shop(), data_dir=tmp_path / "first", secret=SECRET):
-        with pytest.raises(ConfigurationError, match="another program uses this address"):
+        with pytest.raises(ConfigurationError, match="another process uses this address"):
             Peer("a", peers, shop, data_dir=tmp_path / "second", secret=SECRET).start()
         assert shop.put(Item("pen")) is None
 
@@ -680,7 +680,7 @@ def test_a_wrong_state_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixt
 
     def fail_on_a(shop: Shop) -> None:
         shop.log.append("kept")
-        if threading.current_thread().name == "zmqraft a applies":
+        if threading.current_thread().name == "zmqraft a applier":
             failures.append(shop)
             raise KeyboardInterrupt
 
@@ -709,7 +709,7 @@ def test_a_wrong_state_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixt
 
 def test_peers_and_observers_find_each_other_after_the_first_members_have_left(tmp_path: Path) -> None:
     def fail_on_b(shop: Shop) -> None:
-        if threading.current_thread().name == "zmqraft b applies":
+        if threading.current_thread().name == "zmqraft b applier":
             raise KeyboardInterrupt
 
     TRICKS["fail_on_b"] = fail_on_b
@@ -737,7 +737,7 @@ def test_a_difference_is_found_and_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("zmqraft.replicated.duties._CHECK_INTERVAL", 0.1)
-    TRICKS["differ"] = lambda shop: shop.log.append(threading.current_thread().name == "zmqraft a applies")
+    TRICKS["differ"] = lambda shop: shop.log.append(threading.current_thread().name == "zmqraft a applier")
     with cluster(tmp_path) as (_, peers, shops):
         peers[1].apply(shops[1].call, "differ")
         wait_for(lambda: shops[0].log == [False], "the state of the majority")

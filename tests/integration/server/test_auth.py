@@ -32,7 +32,7 @@ from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.config.settings import BroadcastSettings, Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
-from zmqraft.server.transport.auth import REFUSALS_MAX, Access, ZapAuthenticator, role_for
+from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
 
 #: How long a client waits for an answer that never comes, in seconds.
 VAIN_S = 1.5
@@ -312,23 +312,23 @@ def test_many_refusals_keep_nobody_else_waiting(keys: Path) -> None:
         with ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1") as doorkeeper:
             libzmq.linger = 0
             libzmq.connect("inproc://zeromq.zap.01")
-            for number in range(3 * REFUSALS_MAX + 1):
-                key = public if number == 3 * REFUSALS_MAX else bytes([number]) * 32
+            for number in range(3 * REJECTIONS_MAX + 1):
+                key = public if number == 3 * REJECTIONS_MAX else bytes([number]) * 32
                 request = [b"1.0", b"%d" % number, b"zmqraft", b"10.0.0.1", b"", b"CURVE", key]
                 libzmq.send_multipart([b"", *request])
-            answers = [libzmq.recv_multipart()[2:4] for _ in range(3 * REFUSALS_MAX + 1)]
+            answers = [libzmq.recv_multipart()[2:4] for _ in range(3 * REJECTIONS_MAX + 1)]
         numbers = [int(number) for number, _ in answers]
-        assert [int(number) for number, status in answers if status == b"200"] == [3 * REFUSALS_MAX]
+        assert [int(number) for number, status in answers if status == b"200"] == [3 * REJECTIONS_MAX]
         # The one with a known key has not waited for those before it.
-        assert numbers.index(3 * REFUSALS_MAX) < len(numbers) - 1
-        assert sorted(numbers) == list(range(3 * REFUSALS_MAX + 1))
-        assert doorkeeper.refused == 3 * REFUSALS_MAX
+        assert numbers.index(3 * REJECTIONS_MAX) < len(numbers) - 1
+        assert sorted(numbers) == list(range(3 * REJECTIONS_MAX + 1))
+        assert doorkeeper.rejected == 3 * REJECTIONS_MAX
 
 
 def test_a_peer_stops_if_nobody_checks_keys_any_more(
     keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmqraft.server.transport.auth.ZapAuthenticator._answer", lambda self, request: None)
+    monkeypatch.setattr("zmqraft.server.transport.auth.ZapAuthenticator._respond", lambda self, request: None)
     monkeypatch.setattr(threading, "excepthook", lambda problem: None)
     (settings,) = protected(tmp_path, 1, keys)
     with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
@@ -370,7 +370,7 @@ def test_a_file_that_hangs_does_not_hold_up_the_peer(tmp_path: Path) -> None:
     with ThreadPoolExecutor(2) as executor:
         reading = executor.submit(access.refresh)
         with path.open("w"):  # returns when the other thread is reading
-            executor.submit(access.follow_members).result(WAIT_TIMEOUT_S)
+            executor.submit(access.update_roles).result(WAIT_TIMEOUT_S)
             assert not reading.done()
         reading.result(WAIT_TIMEOUT_S)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -22,6 +21,7 @@ from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import Protocols, encode_uint
 from zmqraft.server.engine.clients import backpressure
 from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.transport import connection_limits
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 
 ANSWER_SIZE = 1024 * 1024
@@ -136,23 +136,17 @@ def test_a_client_may_take_its_time_for_the_largest_entry(tmp_path: Path) -> Non
         peer.close()
 
 
-def test_a_flood_of_connections_does_not_close_those_of_clients_that_read_slowly(
+def test_connection_flood_does_not_speed_up_eviction_of_slow_readers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The peer looks for new connections more often then, but the slow clients still have their time."""
-    closings: list[float] = []
-    peer = build_peer(cluster_settings(tmp_path, 1)[0])
-    try:
-        monkeypatch.setattr("zmqraft.server.runtime.peer.limit_connections", lambda: True)
-        monkeypatch.setattr("zmqraft.server.runtime.peer.cut_stalled", lambda: closings.append(now))
-        monkeypatch.setattr(peer._host.compactor, "tick", lambda now: now)
-        monkeypatch.setattr(peer._host, "_io_threads", Mock(), raising=False)  # the peer has not started
+    evictions: list[float] = []
+    monkeypatch.setattr(connection_limits, "limit_connections", lambda: True)
+    monkeypatch.setattr(connection_limits, "disconnect_stalled", lambda: evictions.append(now))
+    with contextlib.closing(build_peer(cluster_settings(tmp_path, 1)[0])) as peer:
         peer.engine.unread.count(b"client", backpressure.TOTAL_SIZE_MAX)
         for now in range(1000, 2000, 5):
-            peer._host.tick(now / 1000)
-    finally:
-        peer.close()
-    assert closings == [1000, 1200, 1400, 1600, 1800]
+            peer._host._sockets.enforce_limits(now / 1000)
+    assert evictions == [1000, 1200, 1400, 1600, 1800]
 
 
 _STARTS = """

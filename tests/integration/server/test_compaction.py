@@ -121,7 +121,7 @@ def test_a_forced_compaction_and_the_start_from_its_snapshot(settings: Settings)
         update(client, 20)
         assert peer.compact(force=True).result(60.0) == 22
         assert (peer.engine.log.first_index, peer.engine.log.snapshot.index, compacted) == (23, 22, [22])
-        assert first.threads == {"zmqraft 1 compacts"}
+        assert first.threads == {"zmqraft 1 compaction"}
         # Nothing has changed, so the snapshot stays.
         assert peer.compact(force=True).result(60.0) == 22
         update(client, 3)

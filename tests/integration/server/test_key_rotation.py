@@ -239,7 +239,7 @@ def test_a_peer_refuses_its_own_old_key(tmp_path: Path) -> None:
         assert own in host._access.roles
         replaced = ("1", with_key(settings[0].url, "0" * 64))
         peer.engine.raft.configurations = ConfigurationHistory(ClusterConfiguration((replaced, *members[1:])), 1)
-        host._follow_members()
+        host._update_member_keys()
         assert own not in host._access.roles
         assert "0" * 64 in host._access.roles
     finally:

@@ -30,8 +30,9 @@ from zmqraft.errors import (
 from zmqraft.protocol import EntryBatch, new_request_id
 from zmqraft.server.config.settings import PeerAddress, Settings
 from zmqraft.server.runtime.builder import build_peer, open_log
-from zmqraft.server.runtime.peer import ZmqRaft, _IoThreads
+from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
+from zmqraft.server.transport.sockets import IoThreads
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence
 
 
@@ -161,7 +162,7 @@ def test_a_port_in_use_is_a_configuration_error(tmp_path: Path, settings: Settin
     with build_peer(settings):
         other = cluster_settings(tmp_path / "other", 1)[0]
         taken = Settings(id="1", peers=settings.peers, secret=SECRET, data=other.data)
-        with pytest.raises(ConfigurationError, match=r"cannot bind tcp://127\.0\.0\.1:\d+: another program"):
+        with pytest.raises(ConfigurationError, match=r"cannot bind tcp://127\.0\.0\.1:\d+: another process"):
             build_peer(taken).__enter__()
 
 
@@ -184,7 +185,7 @@ def test_entries_are_applied_in_order_in_a_thread_of_their_own(settings: Setting
         futures = [client.submit_update(b"%d" % number) for number in range(300)]
         assert [future.result() for future in futures] == list(range(2, 302))
         assert machine.data == [b"%d" % number for number in range(300)]
-        assert machine.threads == {"zmqraft 1 applies"}
+        assert machine.threads == {"zmqraft 1 applier"}
     assert machine.closed == 1
     assert machine.roles[-1] == ("leader", 1)
 
@@ -220,7 +221,7 @@ def test_a_command_of_the_program_takes_one_turn(settings: Settings, monkeypatch
 def test_the_threads_of_libzmq_interrupt_the_peer_only_while_there_is_little_to_do(settings: Settings) -> None:
     def policies() -> set[int]:
         """Return the scheduling policies of the threads."""
-        return {os.sched_getscheduler(task) for task in peer._host._io_threads.ids}
+        return {os.sched_getscheduler(task) for task in peer._host._sockets.io_threads.ids}
 
     with build_peer(settings) as peer, ZmqRaftClient(settings.url, secret=SECRET) as client:
         client.request_update(None, b"alone")
@@ -257,7 +258,7 @@ def test_the_threads_of_libzmq_are_found_while_others_end() -> None:
     try:
         for _ in range(50):
             with zmq.Context() as context:
-                threads = _IoThreads(context)
+                threads = IoThreads(context)
                 with context.socket(zmq.PAIR) as receiver, context.socket(zmq.PAIR) as sender:
                     sender.connect(f"tcp://127.0.0.1:{receiver.bind_to_random_port('tcp://127.0.0.1')}")
                     sender.send(b"")
@@ -272,7 +273,7 @@ def test_the_threads_of_libzmq_are_found_while_others_end() -> None:
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
 def test_turns_that_only_commit_do_not_change_how_the_threads_of_libzmq_run() -> None:
     with zmq.Context() as context:
-        threads = _IoThreads(context)
+        threads = IoThreads(context)
         with context.socket(zmq.PAIR) as receiver, context.socket(zmq.PAIR) as sender:
             sender.connect(f"tcp://127.0.0.1:{receiver.bind_to_random_port('tcp://127.0.0.1')}")
             sender.send(b"")
@@ -339,7 +340,7 @@ def test_a_state_machine_that_fails_stops_the_peer(settings: Settings, inline: b
 
 
 def test_a_failed_sync_stops_the_peer_and_acknowledges_nothing(settings: Settings) -> None:
-    """A peer inside another program must stop as well (docs/faults.md, rows 45 and W14)."""
+    """A peer inside another process must stop as well (docs/faults.md, rows 45 and W14)."""
 
     class FailingLog(MemoryLog):
         def sync(self) -> None:

@@ -69,7 +69,7 @@ class Applier:
     @property
     def has_capacity(self) -> bool:
         """Whether `submit` may be called."""
-        return self._thread is None or self._thread.waiting_count < _QUEUE_MAX
+        return self._thread is None or self._thread.queued_count < _QUEUE_MAX
 
     def submit(self, batch: EntryBatch, term: int) -> None:
         """Apply a batch."""

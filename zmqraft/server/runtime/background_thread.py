@@ -1,14 +1,17 @@
-"""A thread for slow work, so that the peer's own thread can go on serving the sockets."""
+"""A worker thread for blocking operations, which would otherwise stall the peer's loop."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
+from typing import Any, TypeVar
+
+_Result = TypeVar("_Result")
 
 
 class BackgroundThread:
-    """Runs functions one after the other until `close`."""
+    """Runs submitted functions in order until it is closed."""
 
     def __init__(self, name: str) -> None:
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -16,25 +19,25 @@ class BackgroundThread:
         self._thread.start()
 
     @property
-    def waiting_count(self) -> int:
-        """How many functions have not begun yet."""
+    def queued_count(self) -> int:
+        """The number of functions that have not started yet."""
         return self._queue.qsize()
 
     def submit(
         self,
-        work: Callable[[], None],
-        on_done: Callable[[], None] = lambda: None,
+        work: Callable[[], _Result],
+        on_done: Callable[[_Result], Any] = lambda result: None,
         on_error: Callable[[BaseException], None] = lambda error: None,
     ) -> None:
-        """Run ``work`` in the thread, then one of the two callbacks, also in the thread."""
+        """Run ``work`` and then one of the callbacks, both in the worker thread."""
 
         def run() -> None:
             try:
-                work()
+                result = work()
             except BaseException as error:
                 on_error(error)
             else:
-                on_done()
+                on_done(result)
 
         self._queue.put(run)
 
@@ -43,9 +46,10 @@ class BackgroundThread:
             run()
 
     def close(self, timeout: float | None = None) -> bool:
-        """Run what was submitted before, then stop. May be called twice, and in the thread itself.
+        """Finish the submitted work and stop. Idempotent, and safe to call from the worker thread.
 
-        If this takes longer than ``timeout`` seconds, the thread is left behind. Returns whether it has stopped.
+        Returns:
+            False if the thread was abandoned because it was still running after ``timeout`` seconds.
         """
         self._queue.put(None)
         if self._thread is threading.current_thread():

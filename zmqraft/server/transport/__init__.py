@@ -1,1 +1,1 @@
-"""The sockets of a peer: binding, authentication, links to other peers and the publisher."""
+"""The sockets of a peer: binding, authentication, connection limits, links to other peers and the publisher."""

@@ -1,4 +1,4 @@
-"""Binds the listening sockets of a peer to urls that may have host names. See docs/operations.md, "Host names"."""
+"""Binds listening sockets to URLs that may contain host names. See docs/operations.md, "Host names"."""
 
 from __future__ import annotations
 
@@ -16,34 +16,45 @@ from zmqraft.protocol.url import is_loopback, tcp_url
 
 logger = logging.getLogger(__name__)
 
-#: How long a starting peer waits for its own name. Kubernetes publishes that of a pod only after it has started, and
-#: caches its absence for 30 s.
+#: How long a starting peer waits for its own name to resolve. Kubernetes publishes a pod's name only after the pod has
+#: started, and caches the negative result for 30 s.
 _OWN_NAME_TIMEOUT_S = 60.0
-#: How long it waits for the names of the other peers, if its own one resolves to loopback.
+#: How long it waits for the names of the other peers, if its own name resolves to loopback.
 _OTHER_NAMES_TIMEOUT_S = 5.0
 _POLL_S = 0.005
-#: This machine lacks the address or its family.
+#: Errors that mean that the address or its family is not available on this machine.
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV)
+#: Replacements for unhelpful system error messages.
+_BIND_ERRORS = {
+    zmq.EADDRINUSE: "another process uses this address, possibly a second peer with the same id",
+    zmq.EADDRNOTAVAIL: "this machine does not have the address; if it is forwarded to this machine, set bind "
+    "(router.bind in a file) to 0.0.0.0 and the port",
+    errno.ENODEV: "there is no host with this name",
+}
 
 
 def bind(
-    listener: zmq.Socket[bytes], url: str, others: Sequence[str] = (), is_closing: Callable[[], bool] = lambda: False
+    listener: zmq.Socket[bytes],
+    url: str,
+    others: Sequence[str] = (),
+    is_closing: Callable[[], bool] = lambda: False,
+    fallback: str | None = None,
 ) -> Iterator[str]:
-    """Bind all addresses of a url that this machine has.
+    """Bind every local address that a URL resolves to.
 
     Args:
         listener: The socket to bind.
-        url: A canonical url without a key.
-        others: The urls of the peers that must be able to connect. Empty if the user has chosen what to bind.
-        is_closing: Ends the wait for the resolver when it returns True.
+        url: A canonical URL without a key.
+        others: The URLs of the peers that must be able to connect. Empty if the bind address was set explicitly.
+        is_closing: Interrupts name resolution by returning True.
+        fallback: The URL to bind instead if ``url`` is not local, as with port forwarding.
 
     Yields:
-        Each numeric url right after it was bound, while it is the socket's ZMQ_LAST_ENDPOINT.
+        Each numeric URL right after binding it, while it is the socket's ZMQ_LAST_ENDPOINT.
 
     Raises:
-        ConfigurationError: The host name does not resolve in time.
+        ConfigurationError: The host name did not resolve in time, an address is in use, or no address is local.
         ClosedError: ``is_closing`` returned True.
-        zmq.ZMQError: An address is in use, or this machine has none of them.
     """
     urls, errors = _numeric_urls(url, others, is_closing), []
     for each in urls:
@@ -52,12 +63,19 @@ def bind(
             listener.bind(each)
         except zmq.ZMQError as error:
             if error.errno not in _NOT_LOCAL:
-                raise
+                raise _bind_error(url, error) from error
             errors.append(error)
         else:
             yield each
     if len(errors) == len(urls):
-        raise errors[0]
+        if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
+            raise _bind_error(url, errors[0]) from errors[0]
+        yield from bind(listener, fallback, others, is_closing)
+
+
+def _bind_error(url: str, error: zmq.ZMQError) -> ConfigurationError:
+    number = error.errno or 0
+    return ConfigurationError(f"cannot bind {url}: {_BIND_ERRORS.get(number, zmq.strerror(number))}")
 
 
 def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
@@ -77,7 +95,7 @@ def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool
     if is_loopback(url) or not all(map(is_loopback, urls)):
         return urls
 
-    # Debian and Ubuntu map the machine's own name to 127.0.1.1, while other machines get its real address.
+    # Debian and Ubuntu map the machine's own name to 127.0.1.1, while other machines resolve it to the real address.
     peers = [*map(endpoint_of, others)]
 
     def remote() -> list[str]:

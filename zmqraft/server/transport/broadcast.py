@@ -1,7 +1,7 @@
-"""The broadcasting state machine: publishes the committed log to any number of subscribers.
+"""The broadcast state machine, which publishes the committed log to any number of subscribers.
 
-See docs/protocol.md, "Broadcast". Only the leader publishes. It never waits for slow subscribers: they fetch what they
-have missed with RequestEntries.
+See docs/protocol.md, "Broadcast". Only the leader publishes. It never blocks on slow subscribers: they fetch missed
+entries with RequestEntries.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import zmq
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL_MS, REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.protocol.connections import accepting, cannot_bind, cut, cut_stalled, key_of, source_of, trust
+from zmqraft.protocol.connections import key_of, source_of
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
@@ -26,35 +26,53 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.connection_limits import (
+    disconnect,
+    disconnect_stalled,
+    mark_authenticated,
+    track_listener,
+)
 from zmqraft.server.transport.tracking import send_tracked
 from zmqraft.storage import StatePersistence
 
 logger = logging.getLogger(__name__)
 
-#: How often the last applied index is stored, in seconds. After a crash, some entries are published again, and
-#: subscribers ignore those.
+#: Seconds between writes of the last applied index. After a crash some entries are published again, and subscribers
+#: ignore them.
 _STORE_INTERVAL = 1.0
-#: New subscribers are admitted this often, in seconds, while the peer is busy.
-_ADMIT_INTERVAL = 0.01
-#: How often to look for subscribers that do not read, while too much waits for them, in seconds.
-_CUT_INTERVAL = 1.0
-#: A heartbeat that is due within this part of the interval is sent early, while the peer is awake anyway.
+#: Minimum seconds between checks for new subscriptions.
+_ACCEPT_INTERVAL = 0.01
+#: Seconds between evictions of stalled subscribers while too much data is queued for them.
+_EVICT_INTERVAL = 1.0
+#: A heartbeat that is due within this fraction of the interval is sent early, which saves a wake-up.
 _HEARTBEAT_EARLY = 0.2
 _LINGER_MS = 200
-#: What subscribers send is the secret, and at the start of a connection a few properties. A longer subscription matches
-#: nothing, but costs about a hundred times its size.
+#: Subscribers send only the secret and a few handshake properties. A longer subscription matches nothing, but costs
+#: about a hundred times its size in memory.
 _SUBSCRIBER_MESSAGE_SIZE_MAX = 1024
-#: At most this many subscriptions are handled at a time, so that a flood of them cannot hold up the peer.
+#: Maximum number of subscriptions handled at once, so that a flood cannot stall the peer.
 _SUBSCRIPTIONS_MAX = 1000
-#: The first byte of what a subscriber sends.
+#: The first byte of a subscriber's message.
 _SUBSCRIBE, _UNSUBSCRIBE = b"\1", b"\0"
 
 
 class BroadcastStateMachine(StateMachineBase):
-    """Publishes every applied entry while its peer leads, and heartbeats in between.
+    """A state machine that publishes applied entries and heartbeats while its peer is the leader.
 
-    Every message begins with the secret, which is also its topic. Subscribers therefore have to know the whole secret:
-    an empty subscription, or one to the beginning of the secret, would reveal it.
+    Every message starts with the cluster secret, which is also the topic. A subscription must match the whole secret,
+    because an empty or prefix subscription would leak it.
+
+    Args:
+        url: The URL advertised to subscribers.
+        bind: The URL to bind. Defaults to ``url``.
+        heartbeat_interval_ms: The interval between heartbeats, in milliseconds.
+        persistence: Stores the last applied index across restarts. It is closed with the state machine.
+        keys: Enables CURVE encryption, and restricts subscriptions to authorized keys.
+
+    Attributes:
+        url: The URL advertised to subscribers.
+        dropped: Counts rejected subscriptions and evicted connections by reason. The peer replaces it with its own
+            counter.
     """
 
     inline = True
@@ -68,45 +86,47 @@ class BroadcastStateMachine(StateMachineBase):
         persistence: StatePersistence | None = None,
         keys: Keys | None = None,
     ) -> None:
-        """``url`` is what subscribers are told to connect to, ``bind`` (by default the same) what the socket binds.
-
-        With ``keys``, the entries are encrypted, and only programs with a key can subscribe.
-        ``persistence`` remembers the last applied index over restarts; it is closed with the machine.
-        """
         self.url = url
         self._bind = bind or url
         self._other_urls: list[str] = []
         self._heartbeat_interval = heartbeat_interval_ms / 1000
-        #: The number of refused subscriptions and closed connections, by reason. The peer replaces this by its own.
         self.dropped: Counter[str] = Counter()
         self._persistence = persistence
         self._keys = keys
         self._access: Access | None = None
-        self._doorkeeper: ZapAuthenticator | None = None
-        # The key of each subscriber, by the file descriptor of its connection, and the roles that were last checked.
+        self._authenticator: ZapAuthenticator | None = None
+        # The key of each subscriber by file descriptor, and the roles at the last check.
         self._subscribers: dict[int, str] = {}
         self._roles: object = None
         self._last_applied = persistence.last_applied if persistence is not None else 0
         self._stored = self._last_applied
         self._store_at = 0.0
         self._term = 0
-        self._leads = False
+        self._is_leader = False
         self._heartbeat_at = 0.0
         self._resources = contextlib.ExitStack()
         if persistence is not None:
             self._resources.callback(persistence.close)
         self._peer: PeerHandle
         self._socket: zmq.Socket[bytes] | None = None
-        # What the slowest subscriber has not read yet, and when to look for such subscribers again.
+        # Tracks the backlog of the slowest subscriber.
         self._unread = UnreadReplies()
-        self._cut_at = 0.0
-        self._admit_at = 0.0
-        # Whether libzmq may apply a subscription to the wrong connection; see `_admit_subscribers`.
-        self._is_mixed_up = False
+        self._evict_at = 0.0
+        self._accept_at = 0.0
+        # Whether libzmq may apply a subscription to the wrong connection; see `_accept_subscribers`.
+        self._is_desynchronized = False
 
     @classmethod
     def from_settings(cls, settings: Settings, persistence: StatePersistence | None = None) -> BroadcastStateMachine:
-        """Create one for a peer whose settings have a broadcast url."""
+        """Create the state machine from a peer's settings.
+
+        Args:
+            settings: Must have a ``broadcast.url``.
+            persistence: Stores the last applied index across restarts.
+
+        Returns:
+            A state machine that has not been started.
+        """
         broadcast = settings.broadcast
         assert broadcast.url is not None
         machine = cls(
@@ -114,7 +134,7 @@ class BroadcastStateMachine(StateMachineBase):
             bind=broadcast.bind_url,
             heartbeat_interval_ms=broadcast.broadcast_heartbeat_interval,
             persistence=persistence,
-            # Subscribers without keys need a socket without encryption.
+            # Subscribers without keys need a plaintext socket.
             keys=settings.keys if settings.plain_url is None else None,
         )
         if broadcast.bind is None:
@@ -126,23 +146,27 @@ class BroadcastStateMachine(StateMachineBase):
         return self._last_applied
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Skip the entries below the snapshot."""
+        """Skip the entries that the snapshot covers."""
         self.skip(snapshot.index)
 
     def skip(self, index: int) -> None:
-        """Note that the entries up to ``index`` are applied, without publishing them.
+        """Mark the entries up to ``index`` as applied without publishing them.
 
-        After the next heartbeat, subscribers fetch those that they do not have.
+        Subscribers fetch the ones that they lack after the next heartbeat.
         """
         self._last_applied = max(self._last_applied, index)
 
     def start(self, peer: PeerHandle) -> None:
-        """Bind the socket. Raises ConfigurationError if that fails."""
+        """Bind the XPUB socket.
+
+        Raises:
+            ConfigurationError: The URL cannot be bound.
+        """
         self._peer = peer
         context = self._resources.enter_context(zmq.Context())
         if self._keys is not None:
             self._access = Access(self._keys)
-            self._doorkeeper = self._resources.enter_context(ZapAuthenticator(context, self._access, peer.id))
+            self._authenticator = self._resources.enter_context(ZapAuthenticator(context, self._access, peer.id))
         socket = context.socket(zmq.XPUB)
         socket.setsockopt(zmq.XPUB_MANUAL, 1)
         self._resources.callback(socket.close, _LINGER_MS)
@@ -151,92 +175,88 @@ class BroadcastStateMachine(StateMachineBase):
         set_options(socket, KEEPALIVE)
         if self._access is not None:
             self._access.keys.protect_listener(socket)
-        try:
-            for _ in bind(socket, self._bind, self._other_urls):
-                self._resources.enter_context(accepting(socket, self.dropped))
-        except zmq.ZMQError as error:
-            raise cannot_bind(self._bind, error) from error
+        for _ in bind(socket, self._bind, self._other_urls):
+            self._resources.enter_context(track_listener(socket, self.dropped))
         self._socket = socket
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        """Publish the entries, if the peer leads."""
+        """Publish the entries if the peer is the leader."""
         self._last_applied = entries.last_index
-        if self._leads:
+        if self._is_leader:
             self._publish(entries)
 
     def _publish(self, entries: EntryBatch | None) -> None:
         if self._socket is None:
             return
         now = time.monotonic()
-        self._admit_subscribers(self._socket, now)
+        self._accept_subscribers(self._socket, now)
         head = Protocols.STATE_BROADCAST.encode_request(self._peer.secret, self._term, self._last_applied)
-        # Never waits: the socket drops what a slow subscriber has no room for.
+        # Never blocks: the socket drops messages for a subscriber at its high-water mark.
         send_tracked(self._unread, self._socket, head, entries)
         self._heartbeat_at = now + self._heartbeat_interval
 
-    def _admit_subscribers(self, socket: zmq.Socket[bytes], now: float) -> None:
-        """Apply the subscriptions to the secret, and cut the connections that sent anything else.
+    def _accept_subscribers(self, socket: zmq.Socket[bytes], now: float) -> None:
+        """Apply subscriptions that match the secret, and disconnect the senders of anything else.
 
-        libzmq applies a subscription to the connection that it believes the last message came from. A subscriber that
-        sends anything but subscriptions confuses it (4.3.5): until all messages are read, that may be the connection of
-        the next subscriber. Meanwhile every connection is cut, and honest subscribers connect and subscribe again.
+        libzmq applies a subscription to the connection that it records as the source of the last message. In 4.3.5, a
+        message that is not a subscription desynchronizes that record until the queue is drained, so a subscription
+        could be applied to the wrong connection. During that time every sender is disconnected, and legitimate
+        subscribers reconnect and resubscribe.
         """
-        if now < self._admit_at:
+        if now < self._accept_at:
             return
-        self._admit_at = now + _ADMIT_INTERVAL
+        self._accept_at = now + _ACCEPT_INTERVAL
         for _ in range(_SUBSCRIPTIONS_MAX):
             if not cast(int, socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
-                self._is_mixed_up = False
+                self._is_desynchronized = False
                 return
             frame = socket.recv(copy=False)
             kind, topic = frame.bytes[:1], frame.bytes[1:]
             if kind not in (_SUBSCRIBE, _UNSUBSCRIBE):
-                self._is_mixed_up = True
-            if self._is_mixed_up or topic != self._peer.secret:
+                self._is_desynchronized = True
+            if self._is_desynchronized or topic != self._peer.secret:
                 self.dropped["refused subscription"] += 1
-                cut(source_of(frame))
+                disconnect(source_of(frame))
             else:
-                trust(source_of(frame))
+                mark_authenticated(source_of(frame))
                 if self._access is not None and kind == _SUBSCRIBE:
                     self._subscribers[source_of(frame)] = key_of(frame)
                 socket.setsockopt(zmq.SUBSCRIBE if kind == _SUBSCRIBE else zmq.UNSUBSCRIBE, topic)
 
     def _check_keys(self) -> None:
-        """Cut the connections of subscribers whose key is no longer accepted."""
-        if self._doorkeeper is None or self._access is None:
+        """Disconnect subscribers whose key has been revoked."""
+        if self._authenticator is None or self._access is None:
             return
-        self._doorkeeper.check()
+        self._authenticator.check()
         if self._access.roles is not self._roles:
             self._roles = self._access.roles
             for descriptor, key in [*self._subscribers.items()]:
                 if key not in self._access.roles:
-                    # The descriptor may belong to another subscriber by now. That one connects again.
-                    cut(descriptor)
+                    # If another subscriber has reused the descriptor, it simply reconnects.
+                    disconnect(descriptor)
                     del self._subscribers[descriptor]
 
     def role_changed(self, role: str, term: int) -> None:
         """Start or stop publishing."""
-        self._leads = role == "leader"
+        self._is_leader = role == "leader"
         self._term = term
-        if self._leads:
+        if self._is_leader:
             self._publish(None)
 
     def tick(self, now: float) -> float | None:
-        """Do what is due: admit subscribers, publish a heartbeat, store the last applied index."""
+        """Accept subscribers, publish a heartbeat and store the last applied index, as each becomes due."""
         if self._socket is not None:
-            self._admit_subscribers(self._socket, now)
+            self._accept_subscribers(self._socket, now)
         self._check_keys()
-        if self._unread.is_full and now >= self._cut_at:
-            self._cut_at = now + _CUT_INTERVAL
-            cut_stalled()
+        if self._unread.is_full and now >= self._evict_at:
+            self._evict_at = now + _EVICT_INTERVAL
+            disconnect_stalled()
         if self._last_applied != self._stored and now >= self._store_at:
             self._store()
             self._store_at = now + _STORE_INTERVAL
-        if self._leads and now >= self._heartbeat_at - _HEARTBEAT_EARLY * self._heartbeat_interval:
+        if self._is_leader and now >= self._heartbeat_at - _HEARTBEAT_EARLY * self._heartbeat_interval:
             self._publish(None)
-        deadlines = []
-        if self._leads:
-            deadlines.append(self._heartbeat_at)
+        deadlines = [self._heartbeat_at] if self._is_leader else []
         if self._last_applied != self._stored:
             deadlines.append(self._store_at)
         return min(deadlines, default=None)
@@ -247,7 +267,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._stored = self._last_applied
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        """Answer questions for the url of the PUB socket."""
+        """Respond to requests for the broadcast URL."""
         if message_type == REQUEST_BROADCAST_URL:
             url = self.url if self._keys is None else with_key(self.url, self._keys.public)
             self._peer.send(route, Protocols.REQUEST_BROADCAST_URL.encode_response(url))

@@ -1,7 +1,7 @@
 """The link to one other peer (docs/protocol.md, "Between peers").
 
-Sending never blocks. A message that cannot be sent now is dropped, or kept for later. The engine tracks which requests
-are in flight, and retries them.
+Sending never blocks: a message that cannot be sent immediately is dropped or queued. The engine tracks the requests in
+flight and retransmits them.
 """
 
 from __future__ import annotations
@@ -24,32 +24,35 @@ from zmqraft.server.engine.peers.remote_peer import Message
 
 logger = logging.getLogger(__name__)
 
-#: The largest frame in a reply. Members get only a few numbers. A peer that is not a member yet gets entries, and the
-#: request ids of a snapshot.
+#: Maximum frame size of a response. Members receive only a few integers, but learners receive entries and the request
+#: ids of a snapshot.
 _REPLY_SIZE_MAX = 65536
-_READING_SIZE_MAX = 1 << 30
-#: At most this many messages are kept. The oldest are dropped first.
-_KEPT_MAX = 8
-#: At most this many messages wait in the socket and are read at a time. A peer that sends more than replies must wait.
+_LEARNER_REPLY_SIZE_MAX = 1 << 30
+#: Maximum number of queued outgoing messages. The oldest are dropped first.
+_PENDING_MAX = 8
+#: The receive high-water mark and batch size. It throttles a peer that sends unsolicited messages.
 _RECEIVE_MAX = 16
-#: A peer that has been unreachable or unresponsive for this many seconds is logged.
+#: A warning is logged once a peer has been unreachable or unresponsive for this long.
 _REPORT_AFTER_S = 5.0
-#: Keeps a link from spinning if each of its connections is reset at once.
+#: Prevents a busy loop if every new connection is reset immediately.
 _RESET_INTERVAL_MIN_S = 0.05
-#: An attempt that is reset after this long has failed.
+#: A connection attempt that is reset after this long counts as failed.
 _STALLED_S = 1.0
 
 
 class ZmqRpcSocket(Connection):
-    """A DEALER connection that holds at most one unsent message, with a few more kept here. Not thread-safe.
+    """A non-blocking DEALER connection to another peer, also exported as ``RpcSocket``.
+
+    The socket buffers at most one unsent message, and this class queues a few more. Not thread-safe.
 
     Args:
-        context: Creates the sockets.
-        url: The canonical url of the other peer.
+        context: The ZeroMQ context for the sockets.
+        url: The canonical URL of the other peer.
         routing_id: Returns the ZMQ_ROUTING_ID for each new socket.
-        keys: Encrypts the connection, if given.
-        reads_log: Whether this peer reads the log over the link, which takes large responses.
-        watcher: Is told about each socket.
+        keys: Enables CURVE encryption.
+        reads_log: Whether this peer is a learner that reads the log over the link. Raises the limit on the frame size
+            of responses from 64 KiB to 1 GiB.
+        watcher: Notified when a socket is opened or closed, so that it can update its poller.
     """
 
     def __init__(
@@ -62,17 +65,17 @@ class ZmqRpcSocket(Connection):
         reads_log: bool = False,
         watcher: Watcher | None = None,
     ) -> None:
-        size_max = _READING_SIZE_MAX if reads_log else _REPLY_SIZE_MAX
+        size_max = _LEARNER_REPLY_SIZE_MAX if reads_log else _REPLY_SIZE_MAX
         options: dict[int, int] = {zmq.SNDHWM: 1, zmq.RCVHWM: _RECEIVE_MAX, zmq.MAXMSGSIZE: size_max}
         super().__init__(zmq.DEALER, context, url, keys=keys, options=options, watcher=watcher)
         self.reads_log = reads_log
         self._routing_id = routing_id
-        self._kept: deque[Message] = deque(maxlen=_KEPT_MAX)
-        # The socket while it is connected.
+        self._pending: deque[Message] = deque(maxlen=_PENDING_MAX)
+        # The socket, while it is connected.
         self._live: zmq.Socket[bytes] | None = None
         self._down_since = math.inf
-        # When the first and the last request since the last response were sent.
-        self._silent_since = math.inf
+        # Send times of the first and the last request since the last response.
+        self._unanswered_since = math.inf
         self._sent_at = -math.inf
         self._reported: set[Failure] = set()
 
@@ -82,10 +85,14 @@ class ZmqRpcSocket(Connection):
         with_descriptor(lambda: open_socket(address))
 
     def maintain(self, now: float) -> list[list[bytes]] | None:
-        """Call this instead of `advance`.
+        """Advance the connection attempt and handle socket events. Call this instead of ``advance``.
+
+        Args:
+            now: The current `time.monotonic`.
 
         Returns:
-            If an established connection has ended, its last responses; all unsent messages are dropped. Otherwise None.
+            The last responses, if an established connection has ended. All unsent messages are then dropped. Otherwise
+            None.
         """
         self.advance(now)
         if self.state is State.CONNECTED:
@@ -93,13 +100,13 @@ class ZmqRpcSocket(Connection):
             return None
         self._down_since = min(self._down_since, now)
         if self.failure is not None:
-            self._silent_since = math.inf
+            self._unanswered_since = math.inf
             if self.failure.is_about_keys or now > self._down_since + _REPORT_AFTER_S:
                 self._report(self.failure)
         if self.state is not State.WAITING or self.socket is None:
             return None
         responses = self.receive()
-        self._kept.clear()
+        self._pending.clear()
         self._close_socket()
         return responses
 
@@ -108,26 +115,33 @@ class ZmqRpcSocket(Connection):
         super()._close_socket()
 
     def send(self, frames: Sequence[bytes], entries: EntryBatch | None = None, *, keep: bool = False) -> bool:
-        """Send a message, with a frame for each entry. Returns False if there is no connection or no room.
+        """Send a message without blocking.
 
-        With ``keep``, `flush` then sends it as soon as possible, unless too many later messages are kept by then. The
-        first message for a connection that is not established yet is always kept.
+        The first message sent before the connection is established is always queued.
+
+        Args:
+            frames: The frames of the message, starting with its id and type.
+            entries: Log entries to append, one frame each.
+            keep: Queue the message for `flush` if it cannot be sent now. A full queue drops its oldest message.
+
+        Returns:
+            False if the socket is disconnected or its send buffer is full.
         """
-        if not self._kept and self._send(frames, entries):
+        if not self._pending and self._send(frames, entries):
             return True
-        if keep or (self._live is None and not self._kept):
-            self._kept.append((list(frames), entries))
+        if keep or (self._live is None and not self._pending):
+            self._pending.append((list(frames), entries))
         return False
 
     def _send(self, frames: Sequence[bytes], entries: EntryBatch | None) -> bool:
         if self._live is None or not send_message(self._live, frames, entries):
             return False
-        if len(frames[1]) == 1:  # zmq-raft peers do not respond to our own messages, which have longer types
+        if len(frames[1]) == 1:  # Extensions have longer types, and zmq-raft peers do not respond to them.
             now = time.monotonic()
-            # After a long gap, the last request may have needed no response, or this process was stopped.
-            if now < self._silent_since or now > self._sent_at + _REPORT_AFTER_S:
-                self._silent_since = now
-            elif now > self._silent_since + _REPORT_AFTER_S:
+            # A long gap proves nothing: the last request may have needed no response, or this process was suspended.
+            if now < self._unanswered_since or now > self._sent_at + _REPORT_AFTER_S:
+                self._unanswered_since = now
+            elif now > self._unanswered_since + _REPORT_AFTER_S:
                 self._report(Failure.NO_RESPONSE)
             self._sent_at = now
         return True
@@ -138,10 +152,10 @@ class ZmqRpcSocket(Connection):
             logger.warning("the peer at %s", self.explain(failure))
 
     def status(self, now: float) -> dict[str, Any]:
-        """Return what was observed on this link; see docs/monitoring.md, "Status"."""
+        """Return the state and the last failure of the link; see docs/monitoring.md, "Status"."""
         failure, since = self.failure, self._down_since
-        if failure is None and self._silent_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
-            failure, since = Failure.NO_RESPONSE, self._silent_since
+        if failure is None and self._unanswered_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
+            failure, since = Failure.NO_RESPONSE, self._unanswered_since
         return {
             "state": self.state.value,
             "address": self.address,
@@ -151,27 +165,27 @@ class ZmqRpcSocket(Connection):
         }
 
     @property
-    def has_kept(self) -> bool:
-        """Whether a message waits for room in a connected socket. Then call `flush` when that is writable."""
-        return bool(self._kept) and self._live is not None
+    def has_pending(self) -> bool:
+        """Whether the socket is connected and messages are queued. If so, call `flush` when it becomes writable."""
+        return bool(self._pending) and self._live is not None
 
     def flush(self) -> bool:
-        """Send the messages that were kept, as far as there is room. Returns whether none is left."""
-        while self._kept and self._send(*self._kept[0]):
-            self._kept.popleft()
-        return not self._kept
+        """Send queued messages until the socket is full, and return whether the queue is empty."""
+        while self._pending and self._send(*self._pending[0]):
+            self._pending.popleft()
+        return not self._pending
 
     def receive(self) -> list[list[bytes]]:
-        """Return the messages that have arrived."""
+        """Return the received messages, each as a list of frames, without blocking."""
         messages = [] if self.socket is None else receive_messages(self.socket, _RECEIVE_MAX)
         if messages:
-            self._silent_since = math.inf
+            self._unanswered_since = math.inf
             self._reported.clear()
         return messages
 
     def reset(self, now: float) -> None:
-        """Drop the unsent messages, and send later ones over a new socket. Call `maintain` next."""
-        self._kept.clear()
+        """Drop unsent messages and reconnect with a new socket. Call `maintain` next."""
+        self._pending.clear()
         if self.socket is None or self.address is None:
             return
         if self.state is State.CONNECTED:

@@ -1,0 +1,443 @@
+"""Limits on accepted TCP connections and on the memory that they consume. libzmq enforces neither.
+
+libzmq accepts connections until file descriptors are exhausted, and then files cannot be opened either. Excess
+connections are therefore evicted: unauthenticated ones first, then those that have been idle longest.
+
+libzmq also limits the size of frames but not their number, and buffers them until the message is complete. A watchdog
+thread therefore monitors the memory of the process, and evicts unauthenticated connections that inflate it.
+Authenticated connections are evicted only after sending far more than the maximum message size without completing a
+message.
+
+A connection is authenticated once it has sent a complete message with the secret; see `mark_authenticated`. Clients
+that use libzmq reconnect automatically.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import math
+import os
+import random
+import socket
+import stat
+import struct
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TypeVar
+
+import zmq
+
+from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, check_platform, reclaimers
+
+# Unavailable on Windows, where `check_platform` prevents peers from starting.
+with contextlib.suppress(ImportError):
+    import resource
+
+#: The descriptor limit to request from the system, and the maximum number of connections per process.
+_CONNECTIONS_MAX = 8192
+#: Above roughly this many connections, `_AUTH_TIMEOUT_MS` is enforced. Each connection uses up to 24 KB.
+_OVERLOAD_MIN = 512
+_AUTH_TIMEOUT_MS = 100
+#: The number of descriptors that `limit_connections` samples, which takes about a millisecond.
+_SAMPLE_SIZE = 64
+#: Lists the file descriptors of this process, on Linux and macOS.
+_OWN_DESCRIPTORS = "/dev/fd"
+#: The fields that `_tcp_info` reads from Linux's struct tcp_info.
+_TCP_INFO = struct.Struct("=44xI4xI72xQ8xI")
+#: Eviction penalty for unauthenticated connections. It exceeds any idle time.
+_UNAUTHENTICATED_PENALTY_MS = 1 << 40
+#: Seconds of process CPU time between memory checks, so an idle process rarely wakes up for them. A fast client can
+#: consume 10 MiB or more between two checks.
+_WATCH_INTERVAL = 0.01
+#: A connection may send this multiple of the maximum message size without completing a message. A factor of 1 would be
+#: too low, because data in kernel buffers counts too.
+_OVERSIZE_FACTOR = 2
+#: Seconds between updates of the baseline memory use.
+_BASELINE_INTERVAL = 1.0
+#: Memory growth is not attributed to unauthenticated connections until they have sent this many bytes in total. An
+#: empty frame is 2 bytes on the wire and 64 bytes in memory, so this can expand to 8 MiB.
+_HARMLESS_SIZE = 256 * 1024
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(eq=False)
+class _Listener:
+    """A listening TCP endpoint. ``closed`` counts its evicted connections by reason."""
+
+    host: str
+    port: int
+    closed: Counter[str]
+    frame_size_max: int
+    on_growth: Callable[[], None]
+
+    def covers(self, host: str, port: int) -> bool:
+        """Return whether a local address is this listener's. The application may use the port on another interface."""
+        return port == self.port and self.host in (host.partition("%")[0], "::" if ":" in host else "0.0.0.0")
+
+
+@dataclass
+class _Client:
+    """An authenticated connection."""
+
+    #: Its routing id on the ROUTER.
+    identity: bytes
+    #: Total bytes sent when `disconnect_oversized` first saw it after its last complete message, or None before that.
+    sent: int | None = None
+
+
+#: Process-wide, because a process may run several peers.
+_listeners: list[_Listener] = []
+#: Keyed by inode number: unlike descriptors, those are not reused quickly.
+_authenticated: dict[int, _Client] = {}
+#: Stops the memory watchdog, which runs while there are listeners.
+_stop_watchdog = threading.Event()
+_lock = threading.Lock()
+#: Private, because the application may have seeded the global generator.
+_random = random.Random()
+
+
+@contextlib.contextmanager
+def track_listener(
+    listener: zmq.Socket[bytes], closed: Counter[str], on_growth: Callable[[], None] = lambda: None
+) -> Iterator[None]:
+    """Subject the connections of the endpoint that was bound last to the limits, while the context is active.
+
+    Args:
+        listener: The socket.
+        closed: Counts evicted connections by reason. Also identifies the listener in later calls.
+        on_growth: Called in the watchdog thread when memory use has grown by half the maximum message size. It should
+            schedule `disconnect_oversized`.
+    """
+    global _stop_watchdog
+    endpoint, frame_size_max = listener.getsockopt(zmq.LAST_ENDPOINT), listener.getsockopt(zmq.MAXMSGSIZE)
+    assert isinstance(endpoint, bytes)
+    assert isinstance(frame_size_max, int)
+    host, _, port = endpoint.rstrip(b"\0").decode().removeprefix("tcp://").rpartition(":")
+    added = _Listener(host.strip("[]").partition("%")[0], int(port), closed, frame_size_max, on_growth)
+    with _lock:
+        _listeners.append(added)
+        if len(_listeners) == 1:
+            _stop_watchdog = threading.Event()
+            threading.Thread(target=_watch_memory, args=(_stop_watchdog,), name="zmqraft watchdog", daemon=True).start()
+    try:
+        yield
+    finally:
+        with _lock:
+            if added in _listeners:  # not in a forked process
+                _listeners.remove(added)
+            if not _listeners:
+                _stop_watchdog.set()
+
+
+def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:
+    """Record that a connection has sent a complete message with the secret. ``identity`` is its routing id."""
+    with contextlib.suppress(OSError):
+        _authenticated[os.fstat(descriptor).st_ino] = _Client(identity)
+
+
+def is_authenticated(descriptor: int) -> bool:
+    """Return whether a connection has sent a complete message with the secret."""
+    try:
+        return os.fstat(descriptor).st_ino in _authenticated
+    except OSError:
+        return False
+
+
+def _close_inherited() -> None:
+    """Close the inherited listeners and connections of peers in a forked child.
+
+    Otherwise they would outlive the peer: it could not bind again, and other peers would not detect that it stopped.
+    """
+    global _lock
+    _lock = threading.Lock()  # another thread may have held the old one
+    for descriptor in _descriptors() if _listeners else ():
+        _on_owned(descriptor, lambda inherited, _: os.close(inherited.fileno()))
+    _listeners.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_close_inherited)
+
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
+def _has_listener_port(descriptor: int) -> bool:
+    """Return whether a descriptor may belong to a listener, without side effects on the descriptor."""
+    # On Linux and macOS, for IPv4 and IPv6, the port is in the third and fourth byte of an address.
+    address = ctypes.create_string_buffer(4)
+    _libc().getsockname(descriptor, address, ctypes.byref(ctypes.c_uint32(len(address))))
+    port = int.from_bytes(address.raw[2:], "big")
+    return any(listener.port == port for listener in _listeners)
+
+
+def _on_owned(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
+    """Call ``act`` if the descriptor is a peer's listening or accepted socket. Otherwise return None."""
+    if not _has_listener_port(descriptor):
+        return None
+    with contextlib.suppress(OSError):
+        # After `socket.setdefaulttimeout`, Python makes every socket that it wraps non-blocking, unless the type has
+        # SOCK_NONBLOCK. An explicit family and type also keep Python from querying them.
+        kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+        borrowed = socket.socket(socket.AF_INET6, kind, 0, descriptor)
+        try:
+            address = borrowed.getsockname()
+            if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM and type(address) is tuple:
+                for listener in _listeners:
+                    if listener.covers(str(address[0]), address[1]):
+                        return act(borrowed, listener)
+        finally:
+            borrowed.detach()
+    return None
+
+
+def _on_accepted(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
+    """Call ``act`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
+
+    def if_connected(connection: socket.socket, listener: _Listener) -> _Result:
+        # Raises OSError for a listening socket. Shutting that down would make libzmq abort the process.
+        connection.getpeername()
+        return act(connection, listener)
+
+    return _on_owned(descriptor, if_connected)
+
+
+def disconnect(descriptor: int, reason: str = "") -> None:
+    """Reset an accepted connection and discard its unread data. If ``reason`` is given, count the eviction.
+
+    Does nothing if the descriptor has been reused for something other than a peer's connection.
+    """
+    if not _has_listener_port(descriptor):
+        return  # Closing a duplicate of a file would release the application's POSIX locks on it.
+    try:
+        # libzmq closes its descriptor as soon as the connection ends, and the number can then be reused.
+        duplicate = os.dup(descriptor)
+    except OSError:  # Descriptors are exhausted.
+        duplicate = descriptor
+
+    def end(connection: socket.socket, listener: _Listener) -> None:
+        # Without a reset, a client that is blocked on a full send window would not notice the shutdown.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.shutdown(socket.SHUT_RDWR)
+        if reason:
+            listener.closed[reason] += 1
+        # If libzmq read this data, it could expand a hundredfold in memory.
+        while duplicate != descriptor and connection.recv(1 << 20, socket.MSG_DONTWAIT | socket.MSG_TRUNC):
+            pass
+
+    _on_accepted(duplicate, end)
+    if duplicate != descriptor:
+        os.close(duplicate)
+
+
+def _clients() -> Iterator[tuple[int, _Client]]:
+    """Yield ``(descriptor, client)`` for each authenticated connection."""
+    for descriptor in _descriptors():
+        with contextlib.suppress(OSError):
+            if (client := _authenticated.get(os.fstat(descriptor).st_ino)) is not None:
+                yield descriptor, client
+
+
+def disconnect_client(identity: bytes) -> None:
+    """Reset the authenticated connection with this routing id."""
+    for descriptor, client in _clients():
+        if client.identity == identity:
+            disconnect(descriptor)
+
+
+def disconnect_oversized(closed: Counter[str]) -> None:
+    """Evict connections that have sent more than the maximum message size since their last complete message.
+
+    Affects only the listener identified by ``closed``. Before each call, read all of its complete messages, and call
+    `mark_authenticated` for every connection that has delivered one since the previous call.
+    """
+
+    def size(connection: socket.socket, listener: _Listener) -> int | None:
+        return _tcp_info(connection)[2] if listener.closed is closed else None
+
+    size_max = _OVERSIZE_FACTOR * _frame_size_max()
+    for descriptor, client in _clients():
+        sent = _on_accepted(descriptor, size)
+        if sent is None:
+            continue
+        if client.sent is None:
+            client.sent = sent
+        elif sent - client.sent > size_max:
+            disconnect(descriptor, "oversized message")
+
+
+def connected_hosts(closed: Counter[str]) -> Counter[str]:
+    """Count the connections of the listener ``closed`` by remote address. Empty while descriptors are exhausted."""
+
+    def host(connection: socket.socket, listener: _Listener) -> str | None:
+        return str(connection.getpeername()[0]) if listener.closed is closed else None
+
+    with contextlib.suppress(OSError):
+        return Counter(filter(None, (_on_accepted(int(each), host) for each in os.listdir(_OWN_DESCRIPTORS))))
+    return Counter()
+
+
+def _descriptors() -> Iterable[int]:
+    """Return all file descriptors of this process."""
+    try:
+        return map(int, os.listdir(_OWN_DESCRIPTORS))
+    except OSError:  # Listing the directory needs a free descriptor.
+        return range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+
+
+def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> bool:
+    """Evict the top quarter of the connections with a positive score. Return whether there were any."""
+    ranked = sorted((value, each) for each in _descriptors() if (value := _on_accepted(each, score)))
+    for _, descriptor in ranked[len(ranked) * 3 // 4 :]:
+        disconnect(descriptor, reason)
+    return bool(ranked)
+
+
+def _evict_idle() -> bool:
+    return _evict(_idle_score, "too many connections")
+
+
+reclaimers.append(_evict_idle)
+
+
+def _idle_score(connection: socket.socket, listener: _Listener) -> int:
+    """Return the idle time in milliseconds, plus the penalty if the connection is unauthenticated."""
+    sent_ms, received_ms, _, _ = _tcp_info(connection)
+    return 1 + min(sent_ms, received_ms) + (0 if is_authenticated(connection.fileno()) else _UNAUTHENTICATED_PENALTY_MS)
+
+
+def _stall_score(connection: socket.socket, listener: _Listener) -> int:
+    sent_ms, _, _, unsent_size = _tcp_info(connection)
+    return 1 + sent_ms if unsent_size else 0
+
+
+def _tcp_info(connection: socket.socket) -> tuple[int, int, int, int]:
+    """Return ``(ms since last send, ms since last receive, bytes received, bytes unsent)``."""
+    if not hasattr(socket, "TCP_INFO"):  # Not Linux: treat all connections alike.
+        return 0, 0, 0, 1
+    return _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+
+
+def disconnect_stalled() -> None:
+    """Evict clients that have stopped reading, to free the replies queued for them."""
+    _evict(_stall_score, "too many unread replies")
+
+
+def _sleep_cpu_time(seconds: float) -> None:
+    """Sleep until the process has used this many more seconds of CPU time. Linux only."""
+    duration = (ctypes.c_long * 2)(0, int(seconds * 1e9))
+    if _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, 0, duration, None) != 0:
+        time.sleep(seconds)  # Some sandboxes do not support this clock.
+
+
+def _frame_size_max() -> int:
+    return max((each.frame_size_max for each in [*_listeners]), default=0)
+
+
+def _watch_memory(stop: threading.Event) -> None:
+    """Evict unauthenticated connections while they inflate the memory of the process.
+
+    The allowance is three messages of maximum size. The memory cost of a message depends on its framing, which only
+    libzmq sees. So the resident size of the whole process is compared with a baseline, taken while unauthenticated
+    connections had sent almost nothing.
+    """
+    # There is no baseline yet: clients may have sent a lot before the first check.
+    baseline, notified_size, update_at, has_evicted = math.inf, math.inf, 0.0, False
+    wait: Callable[[float], None] = _sleep_cpu_time
+    try:
+        statm = open("/proc/self/statm", "rb", buffering=0)  # noqa: SIM115
+    except OSError:  # Not Linux.
+        return
+    with statm:
+        while not stop.is_set():
+            wait(_WATCH_INTERVAL)
+            _, resident, shared, *_ = map(int, os.pread(statm.fileno(), 200, 0).split())
+            size = (resident - shared) * resource.getpagesize()
+            baseline, notified_size = min(baseline, size), min(notified_size, size)
+            frame_size_max = _frame_size_max()
+            # Large frames consume memory while using little CPU time.
+            wait = time.sleep if size > baseline + frame_size_max // 2 else _sleep_cpu_time
+            if size > notified_size + frame_size_max // 2:
+                notified_size = size
+                for each in [*_listeners]:
+                    each.on_growth()
+            has_grown = size > baseline + 3 * frame_size_max
+            if not has_grown and time.monotonic() < update_at:
+                continue
+            update_at = time.monotonic() + _BASELINE_INTERVAL
+            sent = _sent_unauthenticated()
+            if sum(sent.values()) >= _HARMLESS_SIZE:
+                if has_grown:
+                    disconnect(max(sent, key=sent.__getitem__), "oversized message")
+                    has_evicted = True
+            elif has_evicted:
+                # malloc retains freed memory, which the next attacker could fill without raising the resident size.
+                if (trim := getattr(_libc(), "malloc_trim", None)) is not None:
+                    trim(0)
+                has_evicted = False
+            else:
+                baseline = size
+
+
+def _sent_unauthenticated() -> dict[int, int]:
+    """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
+    sent, known, found = {}, [*_authenticated], set()
+    for descriptor in _descriptors():
+        with contextlib.suppress(OSError):
+            status = os.fstat(descriptor)
+            if status.st_ino in _authenticated:
+                found.add(status.st_ino)
+            elif stat.S_ISSOCK(status.st_mode):
+                sent[descriptor] = _on_accepted(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
+    # Use the earlier copy of the keys: another thread may have added connections during the scan.
+    for inode in set(known) - found:
+        _authenticated.pop(inode, None)
+    return sent
+
+
+def limit_connections() -> bool:
+    """Evict connections if there are too many, or if descriptors are exhausted.
+
+    Each call handles only a random sample, so that a flood cannot stall the peer.
+
+    Returns:
+        Whether there is a flood of unauthenticated connections. If so, call again soon.
+    """
+    try:
+        descriptors = os.listdir(_OWN_DESCRIPTORS)
+    except OSError as error:
+        if error.errno in NO_DESCRIPTOR_ERRORS:
+            _evict_idle()
+        return False
+    if len(descriptors) <= _OVERLOAD_MIN:
+        return False
+    sample = [*map(int, _random.sample(descriptors, min(_SAMPLE_SIZE, len(descriptors))))]
+    scores = {each: score for each in sample if (score := _on_accepted(each, _idle_score))}
+    # Extrapolate from the sample, because most descriptors may belong to the application.
+    count = len(descriptors) * len(scores) / len(sample)
+    if count > _CONNECTIONS_MAX:
+        _evict_idle()
+    if count <= _OVERLOAD_MIN:
+        return False
+    expired = [each for each, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS]
+    for descriptor in expired:
+        disconnect(descriptor, "too many connections")
+    return bool(expired)
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit on file descriptors, often 1024, to 8192 or to the hard limit if that is lower."""
+    check_platform()
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = _CONNECTIONS_MAX if hard == resource.RLIM_INFINITY else min(_CONNECTIONS_MAX, hard)
+    if soft != resource.RLIM_INFINITY and soft < target:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))

@@ -1,0 +1,361 @@
+"""The ROUTER socket of a peer, its links to other peers, and the poll that feeds the engine from them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+import zmq
+
+from zmqraft.core.raft import Role
+from zmqraft.protocol.connections import source_of
+from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
+from zmqraft.protocol.url import is_loopback
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.transport import connection_limits as limits
+from zmqraft.server.transport.auth import Access, ZapAuthenticator
+from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
+
+logger = logging.getLogger(__name__)
+
+#: Maximum number of messages read from the ROUTER per iteration, so that a flood cannot delay heartbeats.
+_DRAIN_MAX = 4096
+#: A client is disconnected after this many malformed messages within `_LIMITS_INTERVAL`.
+_MALFORMED_MAX = 16
+#: Maximum number of replies queued for a slow client. Further replies are dropped, and the client retries.
+_ROUTER_SNDHWM = 16384
+_POLL_MS_MAX = 60_000
+#: Bytes written to the wake-up pipe, depending on whether a full iteration is required.
+_ITERATE, _CALLBACKS_ONLY = b"\1", b"\0"
+#: Seconds between checks of the limits on connections and unread replies, normally and during a connection flood.
+_LIMITS_INTERVAL = 0.2
+_FLOOD_INTERVAL = 0.005
+#: Minimum seconds between connection counts. Counting thousands of connections takes several milliseconds.
+_COUNT_INTERVAL = 10.0
+#: From this many new entries per iteration, throughput matters more than the latency of a single update.
+_BUSY_ENTRIES_MIN = 32
+
+
+class IoThreads:
+    """Keeps libzmq's I/O threads from preempting a busy peer, by switching them to SCHED_BATCH.
+
+    Otherwise Linux makes two context switches for every few replies. Under light load the threads keep the default
+    policy, because clients wait for each message.
+
+    Create it before the context opens its first socket, or the thread names lack the prefix that identifies them.
+    """
+
+    _numbers = itertools.count(1)
+
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+        self._prefix = next(self._numbers)
+        context.set(zmq.THREAD_NAME_PREFIX, self._prefix)
+        self._is_busy = False
+
+    @functools.cached_property
+    def ids(self) -> list[int]:
+        """The thread ids, once the threads are running. Empty except on Linux."""
+        found = []
+        for name in Path("/proc/self/task").glob("*/comm"):
+            # An unrelated thread may exit during the scan.
+            with contextlib.suppress(OSError):
+                if name.read_text().startswith(f"{self._prefix}/"):
+                    found.append(int(name.parent.name))
+        return found
+
+    def iteration_finished(self, entry_count: int) -> None:
+        """Adapt the policy to the number of entries just appended. Iterations without any leave it unchanged."""
+        is_busy = entry_count >= _BUSY_ENTRIES_MIN
+        if not entry_count or is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
+            return
+        self._is_busy = is_busy
+        for thread_id in self.ids:
+            with contextlib.suppress(OSError):
+                if os.sched_getscheduler(thread_id) in (os.SCHED_OTHER, os.SCHED_BATCH):
+                    os.sched_setscheduler(thread_id, os.SCHED_BATCH if is_busy else os.SCHED_OTHER, os.sched_param(0))
+
+
+class PeerSockets:
+    """Owns the ROUTER socket and one link per remote peer, and passes incoming messages to the engine.
+
+    Only `wake` is thread-safe.
+
+    Args:
+        settings: The settings of the peer.
+        engine: Receives the messages.
+        access: The roles of the keys, or None if connections are not authenticated.
+        on_wake: Called by `receive` after a `wake`. Returns whether a full iteration is required.
+    """
+
+    router: zmq.Socket[bytes]
+    io_threads: IoThreads
+
+    def __init__(self, settings: Settings, engine: Engine, access: Access | None, on_wake: Callable[[], bool]) -> None:
+        self._settings = settings
+        self._engine = engine
+        self._access = access
+        self._on_wake = on_wake
+        self._message_size_max = settings.message_size_max
+        #: How long closing the ROUTER waits for unsent replies.
+        self.linger_ms = 0
+        self.authenticator: ZapAuthenticator | None = None
+        self._wake_reader, self._wake_writer = os.pipe()
+        os.set_blocking(self._wake_reader, False)
+        os.set_blocking(self._wake_writer, False)
+        self._wake_lock = threading.Lock()
+        self._is_closed = False
+        self._links: dict[str, ZmqRpcSocket] = {}
+        # The earliest deadline of any link, and whether the engine has yet to react to a replaced link.
+        self._links_at = math.inf
+        self._has_lost_link = False
+        self._poller = zmq.Poller()
+        # Omits the links. Used until `FastPath.idle_until`.
+        self._idle_poller = zmq.Poller()
+        # Set when memory use has grown, possibly because a client is sending an oversized message.
+        self._must_check_sizes = False
+        self._is_flooded = False
+        self._limit_connections_at = self._check_clients_at = self._count_at = -math.inf
+        # The number of connections per remote address.
+        self._connections: dict[str, int] = {}
+
+    def open(self, stack: contextlib.ExitStack, is_closing: Callable[[], bool]) -> None:
+        """Create and bind the sockets, which ``stack`` closes. ``is_closing`` interrupts name resolution."""
+        settings = self._settings
+        self._context = stack.enter_context(zmq.Context())
+        self.io_threads = IoThreads(self._context)
+        if self._access is not None:
+            self.authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
+        self.router = router = self._context.socket(zmq.ROUTER)
+        stack.callback(lambda: router.close(self.linger_ms))
+        stack.callback(self._close_links)
+        # This limits individual frames. The intake limits whole messages.
+        router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
+        router.sndhwm = _ROUTER_SNDHWM
+        set_options(router, DEAD_CONNECTION_TIMEOUTS)
+        others = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
+
+        def listen(url: str, fallback: str | None = None) -> str:
+            """Bind a URL, and return the most exposed of its addresses."""
+            bound = []
+            for each in bind(router, url, others, is_closing, fallback):
+                bound.append(each)
+                stack.enter_context(limits.track_listener(router, self._engine.dropped, self._on_memory_growth))
+            return min(bound, key=is_loopback)
+
+        plain_url = settings.bind_url if settings.keys is None else settings.plain_url
+        if plain_url is not None:
+            forwarded_to = None
+            if settings.keys is not None and settings.router_bind is not None:
+                forwarded_to = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
+            plain_url = listen(plain_url, forwarded_to)
+        if settings.keys is not None:
+            # CURVE applies only to endpoints that are bound afterwards.
+            settings.keys.protect_listener(router)
+            listen(settings.bind_url)
+        if plain_url is not None and not is_loopback(plain_url):
+            logger.warning(
+                "%s: anyone who can reach %s can read what clients send, and control this cluster with it. To protect "
+                "connections, see `zmqraft keys new --help`",
+                settings.id,
+                plain_url,
+            )
+        for poller in (self._poller, self._idle_poller):
+            poller.register(router, zmq.POLLIN)
+            poller.register(self._wake_reader, zmq.POLLIN)
+
+    def _close_links(self) -> None:
+        for link in self._links.values():
+            link.close()
+
+    def wake(self, iterate: bool = True) -> None:
+        """Interrupt `receive`. With ``iterate``, a full iteration follows, whatever ``on_wake`` returns."""
+        # The lock excludes `close`, after which the descriptor may be reused. BlockingIOError means that the pipe is
+        # full, so a wake-up is already pending.
+        with self._wake_lock, contextlib.suppress(BlockingIOError):
+            if not self._is_closed:
+                os.write(self._wake_writer, _ITERATE if iterate else _CALLBACKS_ONLY)
+
+    def close(self) -> None:
+        """Close the wake-up pipe. Later calls to `wake` do nothing."""
+        with self._wake_lock:
+            self._is_closed = True
+            os.close(self._wake_writer)
+            os.close(self._wake_reader)
+
+    # --- receiving --------------------------------------------------------------------------------------------------
+
+    def receive(self, deadline: float) -> bool:
+        """Poll until ``deadline`` and pass messages to the engine. Return whether a full iteration is required."""
+        engine, has_work, began = self._engine, False, time.monotonic()
+        poller, idle_until = self._poller, engine.fast_path.idle_until(began)
+        if is_idle := idle_until > began:
+            poller, deadline = self._idle_poller, min(deadline, idle_until)
+        if self._links_at < deadline:
+            deadline = self._links_at
+        wait_ms = min(math.ceil(max(deadline - began, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
+        readable = dict(poller.poll(wait_ms))
+        if self._wake_reader in readable:
+            with contextlib.suppress(BlockingIOError):
+                has_work = _ITERATE in os.read(self._wake_reader, 65536)
+            has_work = self._on_wake() or has_work
+        for peer_id, link in self._links.items():
+            if is_idle or link.socket in readable:
+                if link.has_pending and link.flush():
+                    self._update_poll_events(link)
+                    has_work = True
+                for frames in link.receive():
+                    # A response that arrived while the links were not polled must not look fresher than it is.
+                    now = began if is_idle else time.monotonic()
+                    has_work = engine.receive_reply(peer_id, frames, now) or has_work
+            if link.monitor_fd in readable:
+                self._links_at = -math.inf
+        if self._links_at < math.inf and (now := time.monotonic()) >= self._links_at:
+            has_work = self._maintain_links(now, began) or has_work
+        return ((self.router in readable or self._must_check_sizes) and self._drain_router()) or has_work
+
+    def _drain_router(self) -> bool:
+        """Pass the ROUTER's messages to the engine. Return whether a full iteration is required."""
+        engine, access, malformed = self._engine, self._access, self._engine.malformed
+        # A leader's intake consumes updates without returning them here.
+        has_work = engine.raft.is_leader
+        allows = None if access is None else access.allows
+        while True:
+            now, wall_seconds = time.monotonic(), time.time()
+            intake = engine.open_intake(now, wall_seconds)
+            others = intake.drain(self.router, _DRAIN_MAX, self._message_size_max, allows)
+            for identity, descriptor in intake.newcomers:
+                limits.mark_authenticated(descriptor, identity)
+            if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+                self._must_check_sizes = False
+                limits.disconnect_oversized(engine.dropped)
+                intake.forget_connections()
+            for frames, entries in others:
+                if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
+                    engine.dropped["flood"] += 1
+                    continue
+                has_work = engine.receive_other(frames, entries, now) or has_work
+                if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
+                    # Forcing a reconnect throttles the sender.
+                    limits.disconnect_client(frames[0])
+            if access is not None:
+                for key, count, frames in intake.denied:
+                    has_work = True
+                    engine.deny(frames, access.explain(key, frames[2], count))
+            if intake.flood_count:
+                engine.dropped["flood"] += intake.flood_count
+                if not limits.is_authenticated(intake.flood_source):
+                    limits.disconnect(intake.flood_source)
+            if not intake.is_skipping:
+                return has_work
+            # No legitimate message has this many frames.
+            limits.disconnect(source_of(self.router.recv(copy=False)))
+            # A follower keeps reading: the leader's heartbeats are queued behind this message, so an iteration now
+            # could start an election. A leader must return to send its own heartbeats.
+            if engine.raft.is_leader:
+                return True
+
+    # --- links ------------------------------------------------------------------------------------------------------
+
+    def send(self, actions: list[LinkAction]) -> None:
+        """Send messages to other peers, and reset links."""
+        for action in actions:
+            link = self._links.get(action.peer_id)
+            if link is None:
+                continue
+            if action.message is None:
+                link.reset(time.monotonic())
+                self._links_at = -math.inf
+            elif not link.send(*action.message, keep=action.keep) and link.has_pending:
+                self._update_poll_events(link)
+
+    def update_links(self) -> None:
+        """Open and close links, so that there is one for each of `Engine.link_urls`."""
+        engine = self._engine
+        urls, reads_log = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
+        for peer_id, link in list(self._links.items()):
+            if (urls.get(peer_id), reads_log) != (link.url, link.reads_log):
+                link.close()
+                del self._links[peer_id]
+                if peer_id in urls:
+                    engine.link_lost(peer_id, time.monotonic())
+                    self._has_lost_link = True
+        for peer_id, url in urls.items():
+            if peer_id not in self._links:
+                routing_id, keys = functools.partial(engine.routing_id, peer_id), self._settings.keys
+                self._links[peer_id] = ZmqRpcSocket(
+                    self._context, url, routing_id=routing_id, keys=keys, reads_log=reads_log, watcher=self
+                )
+                self._links_at = -math.inf
+
+    def _maintain_links(self, now: float, polled_at: float) -> bool:
+        """Advance connection attempts and handle socket events. Return whether a link was lost."""
+        has_lost, self._has_lost_link = self._has_lost_link, False
+        for peer_id, link in self._links.items():
+            if (responses := link.maintain(now)) is not None:
+                for frames in responses:
+                    self._engine.receive_reply(peer_id, frames, polled_at)
+                self._engine.link_lost(peer_id, now)
+                has_lost = True
+            elif link.has_pending:
+                link.flush()
+                self._update_poll_events(link)
+        self._links_at = min((link.deadline for link in self._links.values()), default=math.inf)
+        return has_lost
+
+    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
+        """Start polling the socket of a link."""
+        self._poller.register(opened, zmq.POLLIN)
+        # Polling the monitor's descriptor costs no extra system call, unlike polling the monitor socket.
+        self._poller.register(monitor_fd, zmq.POLLIN)
+        self._idle_poller.register(monitor_fd, zmq.POLLIN)
+
+    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+        """Stop polling the socket of a link."""
+        self._poller.unregister(closing)
+        self._poller.unregister(monitor_fd)
+        self._idle_poller.unregister(monitor_fd)
+
+    def _update_poll_events(self, link: ZmqRpcSocket) -> None:
+        self._poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.has_pending else zmq.POLLIN)
+
+    # --- limits and status ------------------------------------------------------------------------------------------
+
+    def _on_memory_growth(self) -> None:
+        """Schedule a check for oversized messages. Called in the memory watchdog's thread."""
+        self._must_check_sizes = True
+        self.wake(iterate=False)
+
+    def enforce_limits(self, now: float) -> float:
+        """Evict excess connections and stalled clients. Return the next deadline, which is finite only in a flood."""
+        if now >= self._limit_connections_at:
+            self._is_flooded = limits.limit_connections()
+            self._limit_connections_at = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
+        if now >= self._check_clients_at:
+            self._check_clients_at = now + _LIMITS_INTERVAL
+            self._engine.malformed.clear()
+            if self._engine.unread.is_full:
+                limits.disconnect_stalled()
+        return self._limit_connections_at if self._is_flooded else math.inf
+
+    def status(self, now: float) -> dict[str, Any]:
+        """Return the transport's fields of the peer status."""
+        if now >= self._count_at:
+            self._count_at = now + _COUNT_INTERVAL
+            self._connections = dict(limits.connected_hosts(self._engine.dropped))
+        return {
+            "authorizedKeys": None if self._access is None else self._access.digest(),
+            "connections": self._connections,
+            "links": {peer_id: link.status(now) for peer_id, link in self._links.items()},
+        }
