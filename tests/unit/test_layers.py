@@ -16,15 +16,15 @@ ROOT = Path(zmqraft.__file__).parent
 PACKAGE = "zmqraft"
 
 #: Each layer, and the other layers from which it may import.
-BASE = {"errors", "constants", "_accel", "_msgpack", "api"}
-PROTOCOL = BASE | {"core", "protocol"}
+BASE = {"errors", "constants", "_accel", "_msgpack"}
+PROTOCOL = BASE | {"core", "protocol", "api"}
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
     "constants": {"errors"},
     "_accel": {"_speedups"},
     "_msgpack": {"errors", "constants"},
     "_speedups": {"errors", "constants", "_msgpack"},
-    "api": {"errors", "constants"},
+    "api": BASE | {"core", "protocol"},
     "core": BASE,
     "protocol": BASE | {"core", "_speedups"},
     "storage": PROTOCOL | {"_speedups"},

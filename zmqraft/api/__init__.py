@@ -1,8 +1,8 @@
-"""The classes that users implement: the state machine and, if they want to replace them, the log and its storage."""
+"""The interfaces that applications implement: the state machine and, optionally, custom storage."""
 
 from __future__ import annotations
 
-from zmqraft.api.log import LogBase
+from zmqraft.api.log import LogBase, RequestLookup
 from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.api.ready_emitter import ReadyEmitter
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
@@ -14,6 +14,7 @@ __all__ = [
     "PeersValue",
     "PersistenceBase",
     "ReadyEmitter",
+    "RequestLookup",
     "SnapshotBase",
     "SnapshotContext",
     "SnapshotReceiver",

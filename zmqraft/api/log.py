@@ -1,38 +1,69 @@
-"""The interface of the log: durable storage for entries and for the snapshot before them.
-
-Readers see the effect of `append` and `truncate_after` at once, but it is durable only after `sync`. Until then, the
-peer must not tell anybody. After a failed write or sync, every later write raises StorageFailedError.
-"""
+"""The log interface: durable storage for entries and for the snapshot that precedes them."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
-    from zmqraft.api.state_machine import StateMachineBase
-    from zmqraft.protocol import EntryBatch
-    from zmqraft.storage.request_index import RequestIndex
+from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
+from zmqraft.api.state_machine import StateMachineBase
+from zmqraft.protocol import EntryBatch
 
-__all__ = ["LogBase"]
-
-#: The default size of the batches from `LogBase.batches`, in bytes.
+#: The default batch size of `LogBase.batches`, in bytes.
 _BATCH_SIZE_MAX = 1024 * 1024
 
 
-class LogBase(ABC):
-    """The entries from ``first_index`` to ``last_index``, after a snapshot that replaces all entries before them.
+class RequestLookup(Protocol):
+    """Read access to the request ids of a log, which are used to deduplicate retried updates.
 
-    ``snapshot.index + 1 == first_index <= last_index + 1`` always holds. `zmqraft.server.FileLog` is the standard
-    implementation.
+    Implemented by ``zmqraft.storage.request_index.RequestIndex``. Timestamps are in seconds since the epoch.
+
+    Attributes:
+        clock: Returns the current time.
+        count_max: The number of ids above which old ones are evicted early, or None for no limit.
+    """
+
+    clock: Callable[[], float]
+    count_max: int | None
+
+    def __len__(self) -> int: ...
+
+    @property
+    def forgotten_until(self) -> int:
+        """The latest timestamp of any id that may have been evicted, or 0. It never decreases."""
+
+    @property
+    def newest_seconds(self) -> int | None:
+        """The timestamp in the id of the last retained entry, or None if there is none."""
+
+    def find(self, request_id: bytes) -> int | None:
+        """Return the index of the first entry with this id, or None."""
+
+    def latest_seconds(self, last_index: int) -> int:
+        """Return the latest timestamp in the ids up to ``last_index``, ignoring far-future ones, or 0."""
+
+    def prune_index(self, last_index: int) -> int:
+        """Return the index before the first entry with a retained id, or ``last_index`` if there is none."""
+
+    def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
+        """Return the ids in an index range that are newer than ``after_seconds``, as `SnapshotContext.request_ids`."""
+
+
+class LogBase(ABC):
+    """Base class of logs: a snapshot, followed by the entries from `first_index` to `last_index`.
+
+    The invariant is ``snapshot.index + 1 == first_index <= last_index + 1``. The effects of `append` and
+    `truncate_after` are visible immediately, but durable only after `sync`, and the peer must not acknowledge them
+    before that. After a failed write or sync, every later write raises `StorageFailedError`.
+
+    The standard implementation is `zmqraft.server.FileLog`.
     """
 
     @property
     @abstractmethod
     def first_index(self) -> int:
-        """The index of the first entry that can be read; 1 if the log was never compacted."""
+        """The index of the first readable entry; 1 if the log has never been compacted."""
 
     @property
     @abstractmethod
@@ -47,69 +78,96 @@ class LogBase(ABC):
     @property
     @abstractmethod
     def snapshot(self) -> SnapshotBase:
-        """The snapshot before the first entry. Its index, term and size are 0 if the log was never compacted."""
+        """The snapshot before the first entry. Its index, term and size are 0 if the log has never been compacted."""
 
     @abstractmethod
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at ``index``, or of the snapshot at its own index. None if there is neither."""
+        """Return the term at ``index``, which may be the snapshot's index, or None if it is out of range."""
 
     @abstractmethod
     def term_runs(self) -> list[tuple[int, int]]:
-        """Return ``(index, term)`` for the first entry and for each entry whose term differs from the one before."""
+        """Return ``(index, term)`` for the first entry of each run of entries with the same term."""
 
     @abstractmethod
     def config_indexes(self) -> list[int]:
-        """Return the indexes of the CONFIG entries, in rising order."""
+        """Return the indexes of the CONFIG entries, in ascending order."""
 
     @abstractmethod
     def append(self, batch: EntryBatch) -> None:
-        """Add entries to the end of the log. They are durable only after `sync`.
+        """Append entries. They are durable only after `sync`.
 
-        Raises ValueError unless ``batch.first_index == last_index + 1``, and StorageFailedError if this or an earlier
-        write failed.
+        Args:
+            batch: The entries, starting at ``last_index + 1``.
+
+        Raises:
+            ValueError: The batch starts at another index.
+            StorageFailedError: This or an earlier write failed.
         """
 
     @abstractmethod
     def truncate_after(self, index: int) -> None:
-        """Remove all entries above ``index``. This is durable only after `sync`.
+        """Remove a suffix of the log. The removal is durable only after `sync`.
 
-        Raises ValueError if ``index`` is below ``first_index - 1``, and StorageFailedError if this or an earlier write
-        failed.
+        Args:
+            index: The last index to keep.
+
+        Raises:
+            ValueError: ``index`` is below ``first_index - 1``.
+            StorageFailedError: This or an earlier write failed.
         """
 
     @abstractmethod
     def sync(self) -> None:
-        """Make all changes so far durable. Raises StorageFailedError if that fails, and every time after that."""
+        """Make all changes durable.
+
+        Raises:
+            StorageFailedError: This sync or an earlier write failed.
+        """
 
     def begin_sync(self) -> Callable[[], None] | None:
-        """Return a function that makes all changes so far durable, or None if they are.
+        """Prepare a sync that can run in another thread, concurrently with `append`.
 
-        The function may run in another thread while entries are appended. It raises the same errors as `sync`. Until it
-        has returned, do not call `begin_sync` again or change the log in any other way.
+        Until it has finished, do not call `begin_sync` again or modify the log in any other way.
+
+        Returns:
+            A function that makes all changes so far durable and raises like `sync`, or None if they already are.
         """
         self.sync()
         return None
 
     @abstractmethod
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
-        """Return the entries from ``first`` to ``last``, or as many as fit into ``size_max`` bytes, but at least one.
+        """Read a range of entries.
 
-        Raises ValueError if the range is empty or not within the log, and CorruptionError if the stored data is
-        damaged.
+        Args:
+            first: The first index.
+            last: The last index, inclusive.
+            size_max: The size limit of the batch, in bytes.
+
+        Returns:
+            As many entries of the range as fit in ``size_max``, and at least one.
+
+        Raises:
+            ValueError: The range is empty or not within the log.
+            CorruptionError: The stored data is corrupt.
         """
 
     def batches(self, first: int, last: int, size_max: int = _BATCH_SIZE_MAX) -> Iterator[EntryBatch]:
-        """Return the entries from ``first`` to ``last`` in batches. See `read`, which may not be enough for a range."""
+        """Yield the whole range in batches, by calling `read` repeatedly with the same arguments."""
         while first <= last:
             batch = self.read(first, last, size_max)
             yield batch
             first = batch.last_index + 1
 
     def feed_state_machine(self, machine: StateMachineBase, last: int, term: int) -> None:
-        """Bring a state machine to the state after the entry at ``last``, which must be committed.
+        """Replay the log into a state machine, restoring it from the snapshot first if necessary.
 
-        It is restored from the snapshot if necessary, and then gets the entries that it has not applied yet. ``term``
-        is passed to `StateMachineBase.apply_entries`. Exceptions of the state machine are passed on.
+        Exceptions from the state machine propagate.
+
+        Args:
+            machine: Receives the entries after its ``last_applied``.
+            last: The last index to apply. It must be committed.
+            term: Passed to `StateMachineBase.apply_entries`.
         """
         applied, snapshot = machine.last_applied, self.snapshot
         if applied < snapshot.index:
@@ -120,153 +178,194 @@ class LogBase(ABC):
 
     @property
     @abstractmethod
-    def request_index(self) -> RequestIndex:
-        """The request ids of the entries: a ``RequestIndex(ttl_ms, count_max)`` of `zmqraft.storage.request_index`.
+    def request_index(self) -> RequestLookup:
+        """The request ids of the entries. It must be a ``zmqraft.storage.request_index.RequestIndex``.
 
-        The log updates it with each `append` and `truncate_after`. Compaction removes no ids from it.
+        The log updates it on every `append` and `truncate_after`. Compaction does not remove ids from it.
         """
 
     def find_request(self, request_id: bytes) -> int | None:
-        """Return the index of the entry with this request id, or None if the id is new or forgotten.
+        """Look up the entry that a request created.
 
-        The entry may be below the first index.
+        Args:
+            request_id: The 12-byte id of the request.
+
+        Returns:
+            The index, which may be below `first_index`, or None if the id is new or has been evicted.
         """
         return self.request_index.find(request_id)
 
     @property
     def requests_forgotten_until(self) -> int:
-        """The highest time in a request id that may be forgotten, in seconds since the epoch; 0 if none was forgotten.
+        """The latest timestamp of any request id that may have been evicted, in seconds since the epoch, or 0.
 
-        An unknown id with this time or an earlier one must be refused, because its update may be in the log already.
+        An unknown id with this timestamp or an earlier one must be rejected, because its update may be in the log.
         """
         return self.request_index.forgotten_until
 
     @property
     def lacks_request_ids(self) -> bool:
-        """Whether the snapshot lacks request ids that the log still remembers, because it comes from zmq-raft."""
+        """Whether the snapshot lacks request ids that the log still retains, because zmq-raft created it."""
         return self.snapshot.requests_forgotten_until > self.requests_forgotten_until
 
     @property
     def prune_index(self) -> int:
-        """The index just below the first entry whose request id is remembered, or the last index if there is none."""
+        """The index before the first entry whose request id is retained, or `last_index` if there is none."""
         return self.request_index.prune_index(self.last_index)
 
-    # --- compaction (section 7): a snapshot replaces the first entries ------------------------------------------------
+    # --- compaction (Raft paper, §7) ----------------------------------------------------------------------------------
 
     @abstractmethod
     def size_between(self, first: int, last: int) -> int:
-        """Return the size in bytes of the entries from ``first`` to ``last``, or 0 if there are none.
-
-        All of them must be within the log.
-        """
+        """Return the size in bytes of an inclusive range of entries within the log, or 0 if the range is empty."""
 
     def packed_requests(self, last: int) -> bytes:
-        """Return the remembered request ids of the entries up to ``last``, in the form of
-        `SnapshotContext.request_ids`."""
+        """Return the retained request ids of the entries up to ``last``, as `SnapshotContext.request_ids`."""
         return self.request_index.packed(last)
 
     @abstractmethod
     def begin_snapshot(self, index: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
-        """Return a function that writes a snapshot of the state at ``index`` from chunks of data.
+        """Prepare to write a snapshot. Only one may be written at a time.
 
-        The function may run in another thread while the log is used. It returns the complete, durable snapshot. The log
-        does not change until `begin_compaction` and `compact`. If the chunks raise an exception, the function raises
-        it, too. If writing fails, it raises StorageFailedError. In both cases there is no snapshot, and nothing has
-        changed. Write one snapshot at a time.
+        The log is unchanged until `begin_compaction` and `compact`.
 
-        Raises ValueError if ``index`` is not above the current snapshot, or is above the last entry.
+        Args:
+            index: The last index that the snapshot covers.
+            context: The configuration and the request ids at that index.
+
+        Returns:
+            A function that writes the given chunks and returns the complete, durable snapshot. It may run in another
+            thread while the log is in use. It propagates exceptions from the chunk iterator, and raises
+            `StorageFailedError` if a write fails. In both cases nothing has changed.
+
+        Raises:
+            ValueError: ``index`` is not above the current snapshot, or is above the last entry.
         """
 
     @abstractmethod
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
-        """Prepare to replace the log's snapshot with a newer one from `begin_snapshot`.
+        """Prepare to replace the current snapshot with a newer one.
 
-        Returns a function that makes the change durable. It may run in another thread while the log is used. Call
-        `compact` after it. All entries up to the snapshot's index must be committed and synced.
+        Args:
+            snapshot: A snapshot from `begin_snapshot`. All entries that it covers must be committed and synced.
 
-        The function raises StorageFailedError, and so does any later write. If a newer snapshot was installed
-        meanwhile, it does nothing, and `compact` raises ValueError.
+        Returns:
+            A function that makes the replacement durable, and must be followed by `compact`. It may run in another
+            thread while the log is in use. If it raises `StorageFailedError`, so does every later write. If a newer
+            snapshot has been installed in the meantime, it does nothing, and `compact` raises `ValueError`.
 
-        Raises ValueError if the snapshot's index is not above the current snapshot or is above the last entry, or if
-        the entry at that index has another term.
+        Raises:
+            ValueError: The snapshot's index is not above the current snapshot or is above the last entry, or the entry
+                at that index has a different term.
         """
 
     @abstractmethod
     def compact(self, snapshot: SnapshotBase) -> None:
-        """Use the snapshot that `begin_compaction` has made durable, and move the first index to the entry after it.
+        """Switch to a new snapshot, and advance `first_index` past it.
 
-        Request ids stay, and readers of the previous snapshot can finish. Raises ValueError like `begin_compaction`.
+        Request ids are retained, and readers of the previous snapshot can finish.
+
+        Args:
+            snapshot: The snapshot that `begin_compaction` made durable.
+
+        Raises:
+            ValueError: As for `begin_compaction`.
         """
 
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
-        """Return a function that deletes files that are no longer needed, or None if there are none.
+        """Prepare to delete obsolete files.
 
-        These are logs that a leader's snapshot has replaced, except the newest. They are also files whose entries the
-        snapshot has replaced, except the newest ``keep_files`` (None keeps all). If the snapshot lacks request ids of
-        these entries, the files stay until the ids are forgotten.
+        These are the logs replaced by a leader's snapshot, except the newest, and the files whose entries the snapshot
+        covers. If the snapshot lacks the request ids of those entries, the files are kept until the ids expire.
 
-        The function may run in another thread while the log is used, and the deletion is durable when it returns. It
-        raises StorageFailedError, and so does any later write.
+        Args:
+            keep_files: How many of the newest covered files to keep. None keeps all.
+
+        Returns:
+            A function that deletes the files durably, or None if there are none. It may run in another thread while the
+            log is in use. If it raises `StorageFailedError`, so does every later write.
         """
         return None
 
     def find_snapshot(self) -> SnapshotBase | None:
-        """Return a complete snapshot that was written before a restart but not used for a compaction, or None.
+        """Look for a snapshot that was completed before a restart, but not yet used for compaction.
 
-        A damaged one is ignored. May be called from another thread, but only before the first `begin_snapshot`.
+        May be called from another thread, but only before the first `begin_snapshot`.
+
+        Returns:
+            The snapshot, or None if there is none or it is corrupt.
         """
         return None
 
-    # --- snapshots from the leader (section 7) ------------------------------------------------------------------------
+    # --- InstallSnapshot (Raft paper, §7) -----------------------------------------------------------------------------
 
     @abstractmethod
     def begin_receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
-        """Start to receive a snapshot with ``size`` bytes of data from the leader.
+        """Start receiving a snapshot from the leader, and discard any earlier one that was not installed.
 
-        The log does not change until `install`. A snapshot that was begun before and not installed is given up.
-        ``context`` also comes from the leader. If it sends none, pass `SnapshotContext.unknown`.
+        The log is unchanged until `install`.
 
-        Raises ValueError if ``index`` is not above the current snapshot. Raises StorageFailedError if writing fails;
-        the log is still usable then.
+        Args:
+            index: The last index that the snapshot covers.
+            term: The term of that entry.
+            size: The size of the data, in bytes.
+            context: The context from the leader, or `SnapshotContext.unknown` if it sent none.
+
+        Returns:
+            The receiver for the chunks.
+
+        Raises:
+            ValueError: ``index`` is not above the current snapshot.
+            StorageFailedError: A write failed. The log remains usable.
         """
 
     @abstractmethod
     def install(self, snapshot: SnapshotBase) -> None:
-        """Replace the log's snapshot with the one that was received last. This is durable on return.
+        """Durably replace the current snapshot with one received from the leader.
 
-        If the log contains the snapshot's last entry, with the same term, this is a compaction: the entries after it
-        and all request ids stay. Otherwise the whole log is replaced: it has no entries, and remembers only the request
-        ids in the snapshot's context, with its `requests_forgotten_until`. So the snapshot's index must be above the
+        If the log contains the snapshot's last entry with the same term, this is a compaction: later entries and all
+        request ids are retained. Otherwise the whole log is discarded, and only the request ids and
+        ``requests_forgotten_until`` of the snapshot's context remain. The snapshot's index must therefore be above the
         commit index.
 
-        Functions from `begin_compaction` and `begin_prune` and a call of `prepare` may still be running. They do no
-        harm.
+        It is safe to call this while `prepare` or a function from `begin_compaction` or `begin_prune` is running.
 
-        Raises ValueError if the snapshot is not the one received last, or is not above the current one. Raises
-        StorageFailedError if writing fails, and so does any later write.
+        Args:
+            snapshot: The result of the latest `SnapshotReceiver.finish`.
+
+        Raises:
+            ValueError: The snapshot is not the latest one received, or is not newer than the current one.
+            StorageFailedError: A write failed. Every later write fails too.
         """
 
     def shortage(self) -> str | None:
-        """Return why the disk has too little room for updates, as a text for operators and clients, or None.
+        """Check for low disk space. The peer calls this several times per second.
 
-        The peer calls this several times a second. A leader then stops accepting updates, but a follower must still
-        store what its leader sends, so `append` must go on working. Raises StorageError if the log cannot be used any
-        more.
+        While space is low, a leader rejects updates. A follower must still store what its leader sends, so `append`
+        must keep working.
+
+        Returns:
+            A description for operators and clients, or None if there is enough free space.
+
+        Raises:
+            StorageError: The log is no longer usable.
         """
         return None
 
     @property
     def needs_preparation(self) -> bool:
-        """Whether `prepare` has something to do now."""
+        """Whether `prepare` has pending work."""
         return False
 
     def prepare(self) -> None:
-        """Do work in advance that would delay a later append, such as creating the next file.
+        """Do work in advance that would otherwise delay an append, such as preallocating the next file.
 
-        May be called from another thread while the other methods are in use. Raises StorageFailedError if it fails, and
-        so does any later write.
+        May be called from another thread, concurrently with the other methods.
+
+        Raises:
+            StorageFailedError: A write failed. Every later write fails too.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """Close the files, without a sync. May be called twice."""
+        """Close the files without syncing. Idempotent."""

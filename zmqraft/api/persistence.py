@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import Any, TypeAlias
 
-#: ``[(id, url), ...]``, or ``{"old": [...], "new": [...]}`` during a membership change. If the cluster has consumers,
-#: it is ``{"peers": [...], "consumers": {name: index, ...}}``, and during a change there is the key "consumers", too.
-PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
+from zmqraft.core.configuration import PeersValue
+
+__all__ = ["PeersValue", "PersistenceBase"]
 
 
 class PersistenceBase(ABC):
-    """Term, vote and configuration on disk (docs/protocol.md, "State files"; figure 2 of the Raft paper).
+    """Base class of storage for the term, the vote and the configuration (Raft paper, figure 2).
 
-    Each update is durable when the method returns, and a crash never leaves half of it. The standard
-    implementation is `zmqraft.server.RaftPersistence`.
+    Every update is atomic, and durable when the method returns. The standard implementation is
+    `zmqraft.server.RaftPersistence`; see docs/protocol.md, "State files".
     """
 
     @property
     @abstractmethod
     def current_term(self) -> int:
-        """The latest term that the peer has seen; 0 at first."""
+        """The latest term that the peer has seen, initially 0."""
 
     @property
     @abstractmethod
@@ -31,7 +29,7 @@ class PersistenceBase(ABC):
     @property
     @abstractmethod
     def peers(self) -> PeersValue | None:
-        """The configuration that was stored last, or None if there never was one."""
+        """The most recently stored configuration, or None."""
 
     @property
     @abstractmethod
@@ -51,32 +49,50 @@ class PersistenceBase(ABC):
     @property
     @abstractmethod
     def admission(self) -> str | None:
-        """The text that `update_admission` has stored last, or None."""
+        """The value last passed to `update_admission`, or None."""
 
     @property
     def is_identified(self) -> bool:
-        """Whether the stored data itself shows that it belongs to this peer, in a cluster with a secret of its own."""
+        """Whether the stored data identifies this peer and its cluster, which requires a non-empty secret."""
         return False
 
     @abstractmethod
     def update_vote(self, current_term: int, voted_for: str | None) -> None:
-        """Store the term and the vote in one record.
+        """Store the term and the vote atomically.
 
-        Raises ValueError if the term is below the current one, or if the vote in the current term would be withdrawn or
-        changed. Raises StorageFailedError if this or an earlier write failed.
+        Args:
+            current_term: The new term.
+            voted_for: The id of the candidate, or None.
+
+        Raises:
+            ValueError: The term would decrease, or the vote in the current term would be withdrawn or changed.
+            StorageFailedError: This or an earlier write failed.
         """
 
     @abstractmethod
     def update_peers(self, peers: PeersValue, request_id: bytes | None, index: int | None) -> None:
-        """Store the configuration. Raises StorageFailedError like `update_vote`."""
+        """Store the configuration.
+
+        Args:
+            peers: The configuration.
+            request_id: The request id of its CONFIG entry, or None if there is no entry.
+            index: The index of that entry, or None.
+
+        Raises:
+            StorageFailedError: This or an earlier write failed.
+        """
 
     @abstractmethod
     def update_cluster_id(self, cluster_id: str) -> None:
-        """Store the id of the cluster. Raises StorageFailedError like `update_vote`."""
+        """Store the cluster id.
+
+        Raises:
+            StorageFailedError: This or an earlier write failed.
+        """
 
     @abstractmethod
     def update_admission(self, admission: str) -> None:
-        """Store an opaque text that says, among other things, whether the peer may vote.
+        """Store the opaque admission record, which includes whether the peer may vote.
 
         Raises:
             StorageFailedError: This or an earlier write failed.
@@ -84,4 +100,4 @@ class PersistenceBase(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the file. May be called twice."""
+        """Close the file. Idempotent."""

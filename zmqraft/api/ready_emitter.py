@@ -1,4 +1,4 @@
-"""Callbacks for named events, and an event that threads can wait for: ready."""
+"""An event emitter, and a variant with a readiness flag that threads can wait for."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ Callback = Callable[..., object]
 
 
 class Emitter:
-    """Calls callbacks by the name of an event, in the thread that emits it. Thread-safe.
+    """A thread-safe event emitter. Callbacks run in the emitting thread.
 
-    A callback that raises an exception is logged. The others are still called.
+    An exception in a callback is logged, and does not prevent the remaining callbacks from running.
     """
 
     def __init__(self) -> None:
@@ -23,13 +23,25 @@ class Emitter:
         self._callbacks_lock = threading.Lock()
 
     def on(self, event: str, callback: Callback) -> Callback:
-        """Call ``callback`` with the event's values each time it is emitted. Return the callback, for `off`."""
+        """Register a callback.
+
+        Args:
+            event: The name of the event.
+            callback: Called with the values of the event each time it is emitted.
+
+        Returns:
+            The callback, for use with `off`.
+        """
         with self._callbacks_lock:
             self._callbacks.setdefault(event, []).append(callback)
         return callback
 
     def once(self, event: str, callback: Callback) -> Callback:
-        """Call ``callback`` only the next time that the event is emitted. Return what to pass to `off`."""
+        """Register a callback like `on`, but only for the next occurrence of the event.
+
+        Returns:
+            The wrapper to pass to `off`.
+        """
 
         def call(*values: Any) -> None:
             self.off(event, call)
@@ -38,14 +50,14 @@ class Emitter:
         return self.on(event, call)
 
     def off(self, event: str, callback: Callback) -> None:
-        """Stop calling ``callback``. Does nothing if it is not registered."""
+        """Unregister a callback, if it is registered."""
         with self._callbacks_lock:
             callbacks = self._callbacks.get(event, [])
             if callback in callbacks:
                 callbacks.remove(callback)
 
     def emit(self, event: str, *values: Any) -> bool:
-        """Call the callbacks for ``event``, in their order. Return whether there were any."""
+        """Call the callbacks of ``event`` in registration order, and return whether there were any."""
         with self._callbacks_lock:
             callbacks = list(self._callbacks.get(event, ()))
         for callback in callbacks:
@@ -57,21 +69,28 @@ class Emitter:
 
 
 class ReadyEmitter(Emitter):
-    """Also keeps a "ready" flag."""
+    """An event emitter with a readiness flag."""
 
     def __init__(self) -> None:
         super().__init__()
         self._ready = threading.Event()
 
     def set_ready(self) -> None:
-        """Set the "ready" flag, and wake all threads in `wait_ready`."""
+        """Set the flag, and wake all threads blocked in `wait_ready`."""
         self._ready.set()
 
     @property
     def is_ready(self) -> bool:
-        """Whether `set_ready` was called."""
+        """Whether `set_ready` has been called."""
         return self._ready.is_set()
 
     def wait_ready(self, timeout: float | None = None) -> bool:
-        """Wait for the "ready" flag, at most ``timeout`` seconds. Return whether it is set."""
+        """Wait for `set_ready`.
+
+        Args:
+            timeout: The maximum wait in seconds, or None for no limit.
+
+        Returns:
+            Whether the flag is set.
+        """
         return self._ready.wait(timeout)

@@ -1,4 +1,4 @@
-"""The interface of snapshots: the stored state of a state machine, which replaces all entries up to an index."""
+"""The snapshot interface. A snapshot is the serialized state of a state machine, and replaces a prefix of the log."""
 
 from __future__ import annotations
 
@@ -9,48 +9,51 @@ from typing import Final
 
 from zmqraft.api.persistence import PeersValue
 
-__all__ = ["SnapshotBase", "SnapshotContext", "SnapshotReceiver"]
-
-#: The default size of the chunks from `SnapshotBase.chunks`, in bytes.
+#: The default chunk size of `SnapshotBase.chunks`, in bytes.
 _CHUNK_SIZE: Final = 65536
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotContext:
-    """What a peer must know besides the state machine's data when a snapshot replaces the entries (section 7).
+    """The metadata that must survive when a snapshot replaces log entries (Raft paper, §7).
 
-    That is the last configuration at or below the snapshot's index, and the request ids of the entries up to there,
-    since clients may still repeat those updates.
+    It includes the request ids of those entries, because clients may still retry them.
+
+    Attributes:
+        peers: The configuration at the snapshot's index, or None if it is unknown, as in a zmq-raft snapshot.
+        peers_index: The index of its CONFIG entry, or 0 if there is none.
+        request_ids: One 20-byte record per entry, oldest first: the 12-byte request id, then the index as a
+            little-endian 64-bit integer.
+        requests_forgotten_until: Ids with a timestamp up to this one, in seconds since the epoch, may be missing.
+        is_zmqraft: Whether all members were known to run zmqraft when the snapshot was taken.
     """
 
-    #: The configuration at the snapshot's index; None if it is unknown, as in a snapshot of zmq-raft.
     peers: PeersValue | None = None
-    #: The index of its CONFIG entry; 0 if there is none.
     peers_index: int = 0
-    #: The request ids, oldest entry first: for each, its 12 bytes and the index of its entry as 8 bytes, least
-    #: significant byte first.
     request_ids: bytes = b""
-    #: Ids whose own time (seconds since the epoch) is at or before this one may be forgotten.
     requests_forgotten_until: int = 0
-    #: Whether all members ran zmqraft when the snapshot was taken. If not, some may run zmq-raft.
     is_zmqraft: bool = False
 
     @classmethod
     def unknown(cls, now_seconds: int) -> SnapshotContext:
-        """Return the context for a snapshot that came without one, as from zmq-raft.
+        """Create the context for a snapshot that arrived without one, such as from zmq-raft.
 
-        The snapshot may replace the entry of any id whose time is not after ``now_seconds`` (since the epoch).
+        Args:
+            now_seconds: The current time, in seconds since the epoch.
+
+        Returns:
+            A context that treats every request id up to that time as possibly missing.
         """
         return cls(requests_forgotten_until=now_seconds)
 
 
 class SnapshotBase(ABC):
-    """A complete, immutable snapshot. `zmqraft.storage.SnapshotFile` is the standard implementation."""
+    """Base class of complete, immutable snapshots. The standard implementation is `zmqraft.storage.SnapshotFile`."""
 
     @property
     @abstractmethod
     def index(self) -> int:
-        """The index of the last entry in the snapshot; 0 for the empty snapshot."""
+        """The last index that the snapshot covers; 0 for the empty snapshot."""
 
     @property
     @abstractmethod
@@ -64,38 +67,59 @@ class SnapshotBase(ABC):
 
     @property
     def context(self) -> SnapshotContext:
-        """The configuration and the request ids that belong to the snapshot. Raises StorageError."""
+        """The configuration and the request ids at the snapshot's index. Reading them may raise `StorageError`."""
         return SnapshotContext()
 
     @property
     def requests_forgotten_until(self) -> int:
-        """The time up to which request ids may be missing in the context, in seconds since the epoch."""
+        """Ids with a timestamp up to this one, in seconds since the epoch, may be missing from `context`."""
         return self.context.requests_forgotten_until
 
     def chunks(self, size: int = _CHUNK_SIZE) -> Iterator[bytes]:
-        """Return all data in chunks of ``size`` bytes. The last one may be shorter. Raises StorageError."""
+        """Iterate over the data.
+
+        Args:
+            size: The chunk size, in bytes.
+
+        Yields:
+            Consecutive chunks. The last one may be shorter.
+
+        Raises:
+            StorageError: A read failed.
+        """
         for offset in range(0, self.size, size):
             yield self.read(offset, size)
 
     @abstractmethod
     def read(self, offset: int, size: int) -> bytes:
-        """Return up to ``size`` bytes of the data from ``offset``; none at or after the end. Raises StorageError."""
+        """Read part of the data.
+
+        Args:
+            offset: The position, in bytes.
+            size: The maximum number of bytes.
+
+        Returns:
+            The data, which is empty at or beyond the end.
+
+        Raises:
+            StorageError: The read failed.
+        """
 
     @abstractmethod
     def close(self) -> None:
-        """Close the file. May be called twice."""
+        """Close the file. Idempotent."""
 
 
 class SnapshotReceiver(ABC):
-    """Receives a snapshot in chunks, in order. `LogBase.begin_receive` creates one.
+    """Receives the chunks of a snapshot, in order. Created by `LogBase.begin_receive`.
 
-    The snapshot does not exist until `finish` has returned. After a crash before that, its data is deleted.
+    The snapshot does not exist until `finish` returns. After an earlier crash, the partial data is deleted.
     """
 
     @property
     @abstractmethod
     def index(self) -> int:
-        """The index of the last entry in the snapshot."""
+        """The last index that the snapshot covers."""
 
     @property
     @abstractmethod
@@ -114,25 +138,35 @@ class SnapshotReceiver(ABC):
 
     @abstractmethod
     def write(self, chunk: bytes | memoryview) -> None:
-        """Add the next chunk, of any size. Parts are synced as they arrive, but a crash may lose all of them.
+        """Append the next chunk. Data is synced incrementally, but a crash may lose all of it.
 
-        Raises ValueError, without a change, if the chunk goes beyond the end. Raises StorageFailedError if writing
-        fails: this receiver can no longer be used then, but the log can. Raises StorageError after `finish` or `abort`.
+        Args:
+            chunk: Data of any size.
+
+        Raises:
+            ValueError: The chunk extends beyond `size`. Nothing was written.
+            StorageFailedError: The write failed. This receiver is no longer usable, but the log is.
+            StorageError: The receiver is finished or aborted.
         """
 
     @abstractmethod
     def finish(self) -> SnapshotBase:
-        """Make the complete snapshot durable, and return it for `LogBase.install`.
+        """Make the snapshot durable.
 
-        Raises ValueError, without a change, if data is missing. Raises the same errors as `write`.
+        Returns:
+            The snapshot, for `LogBase.install`.
+
+        Raises:
+            ValueError: Data is missing. Nothing was changed.
+            StorageError: As for `write`.
         """
 
     @abstractmethod
     def abort(self) -> None:
-        """Give up and delete the data. Does nothing after `finish`, or the second time."""
+        """Delete the received data. Idempotent, and does nothing after `finish`."""
 
     def check_fits(self, chunk: bytes | memoryview) -> None:
-        """Raise ValueError if a chunk goes beyond the end."""
+        """Raise ValueError if a chunk would extend beyond `size`."""
         size = memoryview(chunk).nbytes
         if self.offset + size > self.size:
             raise ValueError(f"{size} bytes at offset {self.offset} exceed the snapshot's size, {self.size}")

@@ -1,20 +1,18 @@
-"""The interface of a state machine, which gets every committed entry once and in order, on every peer."""
+"""The state machine interface. On every peer, a state machine receives each committed entry once, in order."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from zmqraft.api.snapshot import SnapshotBase
-    from zmqraft.protocol import EntryBatch
+from zmqraft.protocol import EntryBatch
 
 
 class PeerHandle(Protocol):
-    """What a state machine can learn from its peer, and ask it to do."""
+    """The part of a peer that is available to its state machine."""
 
     @property
     def id(self) -> str:
@@ -22,92 +20,106 @@ class PeerHandle(Protocol):
 
     @property
     def secret(self) -> bytes:
-        """The secret of the cluster."""
+        """The cluster secret."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` in the peer's thread. May be called from any thread."""
+        """Schedule ``callback`` in the peer's thread. Thread-safe."""
 
     def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
-        """Send a message to a client that has sent one. May be called from any thread.
+        """Reply to a client message. Thread-safe.
 
-        ``route`` is the one that `on_message` got.
+        Args:
+            route: The route passed to `StateMachineBase.on_message`.
+            frames: The frames of the reply, after the message id.
         """
 
 
 class StateMachineBase(ABC):
-    """Base class of state machines. A subclass must implement `apply_entries`.
+    """Base class of state machines. Subclasses must implement `apply_entries`.
 
-    `apply_entries` must be deterministic, because each peer computes its state from the same entries: do not use the
-    clock, random numbers or the order of a set.
+    `apply_entries` must be deterministic, because every peer derives its state from the same entries. Do not depend on
+    the clock, random numbers or the iteration order of a set.
 
-    The other methods do nothing by default. To let the peer compact its log, implement `snapshot` and `restore`.
+    The other methods are optional. Implement `snapshot` and `restore` to enable log compaction.
 
-    The peer calls one method at a time. It calls `start`, `on_message`, `role_changed`, `tick` and `close` in its own
-    thread, so they must return quickly. `apply_entries` and `snapshot` run in a separate thread, unless the class sets
-    ``inline = True``. `restore` is called first, in the thread that creates the peer.
+    The peer calls one method at a time. `start`, `on_message`, `role_changed`, `tick` and `close` run in the peer's
+    thread, so they must return quickly. `apply_entries` and `snapshot` run in a separate thread, unless ``inline`` is
+    set. The initial `restore` runs in the thread that creates the peer.
+
+    Attributes:
+        inline: Whether to apply entries in the peer's thread. Set this only if `apply_entries` never blocks.
     """
 
-    #: Whether to apply entries in the peer's own thread. Set this only if `apply_entries` never waits for anything.
     inline = False
 
     @property
     def last_applied(self) -> int:
-        """The index of the last entry that a persistent state machine has stored; 0 if it starts empty.
+        """The last index that a persistent state machine has stored, or 0 if it starts empty.
 
-        The entry must have been committed. Before the peer starts, it calls `restore` if necessary, reads this index,
-        and continues with the next entry.
+        The entry must be committed. At startup, the peer calls `restore` if necessary, reads this index, and resumes
+        with the next entry.
         """
         return 0
 
     def start(self, peer: PeerHandle) -> None:
-        """Called when the peer is about to run."""
+        """Handle the start of the peer, before its loop runs.
+
+        Args:
+            peer: A handle for replying to messages and scheduling callbacks.
+        """
 
     @abstractmethod
     def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply committed entries of all types, from ``entries.first_index`` to ``entries.last_index``.
+        """Apply a batch of committed entries.
 
-        ``term`` is the peer's current term. Other peers may get the same entries in other batches, and so may this one
-        after a restart.
+        An exception stops the peer, because its state would have a gap. Clients can append arbitrary data, so handle
+        invalid entries without raising. The peer logs the entry that failed. If it fails at every start, fix the state
+        machine or run ``zmqraft data skip``, which substitutes an empty CHECKPOINT entry at that index.
 
-        Return a result for each entry, in the same order, or None if the state machine has no results. `ZmqRaft.update`
-        returns them for updates that were made through this peer.
+        Args:
+            entries: Consecutive entries of all types. Batch boundaries differ between peers and across restarts.
+            term: The peer's current term.
 
-        An exception stops the peer, because its state would have a gap. Clients can write anything into the log, so
-        reject invalid entries without an exception. The peer logs the entry that it failed on. If that entry fails
-        again at each start, correct the state machine or use ``zmqraft skip``: the state machine then gets an empty
-        CHECKPOINT entry at that index.
+        Returns:
+            One result per entry, in order, or None if there are no results. `ZmqRaft.update` delivers the results of
+            updates submitted through this peer.
         """
 
     def snapshot(self) -> bytes | Iterable[bytes] | None:
-        """Return the state after the last applied entry, as bytes or as chunks of bytes of any size.
+        """Capture the state after the last applied entry.
 
-        Return None if there is no snapshot. The log is then never compacted on this peer.
+        This runs between calls to `apply_entries`, in the same thread, so it must return quickly. The chunks are
+        consumed later, once, in another thread, while more entries are applied. They must therefore not depend on
+        anything that `apply_entries` mutates. The options are:
 
-        This is called between two calls of `apply_entries`, in the same thread, and new entries wait until it returns.
-        So return quickly. The chunks are read later, once, in another thread, while more entries are applied. So they
-        must not depend on anything that `apply_entries` changes. You can
+        - Serialize a small state immediately.
+        - Make shallow copies of containers whose values are never mutated: generate the chunks from
+          ``dict(self.values)``, not from ``self.values``.
+        - Read from a database transaction.
+        - Fork a process.
 
-        - encode a small state at once
-        - copy the containers, if their values are never changed in place: return chunks made from
-          ``dict(self.values)``, not from ``self.values``
-        - read from a database transaction
-        - fork a process
+        The format is opaque to the peer: it may be compressed, and may differ between peers. `restore` must also be
+        able to read the snapshots of earlier versions. If this method or the iterator raises, the snapshot is abandoned
+        and the peer keeps running.
 
-        Only `restore` has to understand the bytes, including those of earlier versions. They may be compressed, and may
-        differ between peers. If this method or the iterator raises an exception, there is no snapshot this time, and
-        the peer goes on.
+        Returns:
+            The state as bytes or as an iterable of chunks of any size. None, the default, disables compaction on this
+            peer.
         """
         return None
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Replace the state with the one in a snapshot: the state after the entry at ``snapshot.index``.
+        """Replace the state with the contents of a snapshot.
 
-        ``snapshot.chunks()`` returns the data. The peer calls this when it starts, if `last_applied` is below the
-        snapshot's index. A persistent state machine must store the new state durably before it returns, so that
-        `last_applied` is the snapshot's index.
+        The peer calls this at startup if `last_applied` is below the snapshot's index, and after receiving a snapshot
+        from the leader. A persistent state machine must store the new state durably before returning, so that
+        `last_applied` equals the snapshot's index. An exception stops the peer, or prevents it from starting.
 
-        An exception keeps the peer from starting. By default, this raises a ConfigurationError, because without the
-        entries in the snapshot the state would be wrong.
+        Args:
+            snapshot: The state after the entry at ``snapshot.index``. Read it with `SnapshotBase.chunks`.
+
+        Raises:
+            ConfigurationError: By default, because ignoring the snapshot would produce an incorrect state.
         """
         raise ConfigurationError(
             f"the log begins with a snapshot (index {snapshot.index}), but {type(self).__name__} does not implement "
@@ -115,29 +127,45 @@ class StateMachineBase(ABC):
         )
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        """Handle a client's message whose type is not one of Raft's. Answer with `PeerHandle.send`.
+        """Handle a client message of an application-defined type. Reply with `PeerHandle.send`.
 
-        ``route`` is (socket identity, message id), and ``frames`` are the frames after the secret. Anybody on the
-        network who knows the secret can send a message, so check it. If this raises an exception, the peer drops,
-        counts and logs the message. Only a ZmqRaftError other than RemoteProtocolError stops the peer.
+        Any client with the secret can send a message, so validate it. If this method raises, the message is dropped,
+        counted and logged. Only a `ZmqRaftError` other than `RemoteProtocolError` stops the peer.
+
+        Args:
+            route: ``(routing id, message id)``, which addresses the reply.
+            message_type: The type frame.
+            frames: The frames after the secret.
         """
 
     def status(self) -> Mapping[str, Any]:
-        """Return what operators should know about the state machine, as JSON values. It is part of the peer's status.
+        """Report on the state machine for operators.
 
-        Called in the peer's thread, perhaps while entries are applied. Return quickly.
+        This runs in the peer's thread, possibly concurrently with `apply_entries`, and must return quickly.
+
+        Returns:
+            JSON-serializable fields to add to the peer's status.
         """
         return {}
 
     def role_changed(self, role: str, term: int) -> None:
-        """Called when the peer becomes a "follower", "candidate", "leader" or "client" in ``term``."""
+        """Handle a change of the peer's role or term.
+
+        Args:
+            role: "follower", "candidate", "leader" or "client".
+            term: The current term.
+        """
 
     def tick(self, now: float) -> float | None:
-        """Called in the peer's thread, at the latest at the time that the previous call returned.
+        """Run periodic work in the peer's thread.
 
-        Return the time of the next call (monotonic, in seconds, like ``now``), or None.
+        Args:
+            now: The current `time.monotonic`.
+
+        Returns:
+            The monotonic deadline for the next call, which may come earlier, or None for no deadline.
         """
         return None
 
     def close(self) -> None:
-        """Called last, when the peer has ended."""
+        """Release resources after the peer has stopped."""

@@ -9,11 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import Any, TypeAlias
 
-from zmqraft.api.persistence import PeersValue
 from zmqraft.errors import shown
 
 PeerList = tuple[tuple[str, str], ...]
+#: A serialized configuration: ``[(id, url), ...]``, or ``{"old": [...], "new": [...]}`` during a membership change.
+#: With consumers, it is ``{"peers": [...], "consumers": {name: index, ...}}``, and the joint form has that key too.
+PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
 
 
 def _check_peers(value: object) -> PeerList:

@@ -8,6 +8,7 @@ from zmqraft import constants
 from zmqraft.api.log import LogBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.server.engine.peers.inbound import unpacked
+from zmqraft.storage.request_index import RequestIndex
 from zmqraft.testing.contracts.base import check
 
 
@@ -48,6 +49,7 @@ def with_single_entries(frames: list[bytes]) -> list[bytes]:
 def forget_requests(log: LogBase, before_seconds: int) -> None:
     """Make a log forget the request ids from before this time, as newer entries would, but without adding any."""
     index, last = log.request_index, log.last_index
+    assert isinstance(index, RequestIndex)
     if index.ttl_ms is None:
         raise ValueError("this log never forgets a request id")
     later = before_seconds + -(-index.ttl_ms // 1000)

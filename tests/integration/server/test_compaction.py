@@ -39,7 +39,7 @@ from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.runtime.applier import ViewHandler
 from zmqraft.server.runtime.builder import build_peer
-from zmqraft.server.runtime.compaction import Compactor, configuration_at, pieces_of
+from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, MemorySnapshot, RaftPersistence, SnapshotFile
 
@@ -532,12 +532,12 @@ def test_a_rotten_one_is_not_installed(settings: Settings) -> None:
 
 
 @pytest.mark.parametrize("sizes", [[], [0], [1], [6] * 100_000, [1 << 18] * 3, [700_000, 3, 0, 300_000], [1 << 20]])
-def test_a_snapshot_is_written_in_pieces_of_a_bounded_size(sizes: list[int]) -> None:
+def test_a_snapshot_is_written_in_rechunk_a_bounded_size(sizes: list[int]) -> None:
     chunks = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
     whole = b"".join(chunks)
     rests: list[int] = []
-    pieces = list(pieces_of(chunks, lambda: rests.append(1)))
-    assert b"".join(pieces) == b"".join(pieces_of(whole)) == whole
+    pieces = list(rechunk(chunks, lambda: rests.append(1)))
+    assert b"".join(pieces) == b"".join(rechunk(whole)) == whole
     assert all(0 < len(piece) <= 1 << 18 for piece in pieces)
     assert len(pieces) <= len(whole) // (1 << 17) + 1
     assert len(rests) >= len(chunks)

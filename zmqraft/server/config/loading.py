@@ -1,7 +1,7 @@
-"""Reads configuration files in YAML, JSON, HJSON or TOML.
+"""Loads configuration files in YAML, JSON, HJSON or TOML.
 
-Every error is a ConfigurationError that names the file. A key that occurs twice in one table is an error too, because
-one of its values would be ignored.
+Every error is a ConfigurationError that includes the file name. Duplicate keys are errors too, because one of the
+values would be silently ignored.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from zmqraft.errors import ConfigurationError
 from zmqraft.server.config.settings import PeerAddress, Settings, settings_for_clients
 
-#: The key that contains all settings.
+#: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
 
 
@@ -30,28 +30,29 @@ def load_settings(
     pub: str | None = None,
     www: str | None = None,
 ) -> Settings:
-    """Return the settings of one peer from a file. The other arguments are those of `Settings.from_mapping`.
+    """Load the settings of one peer from a file. See `Settings.from_mapping` for the overrides.
 
-    Raises ConfigurationError with the file, the key path and the value.
+    Returns:
+        The validated settings.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid. The message gives the file, key path and value.
     """
-    with _named(path, namespace) as mapping:
+    with _error_context(path, namespace) as mapping:
         return Settings.from_mapping(mapping, id=id, bind=bind, pub=pub, www=www)
 
 
 def load_for_clients(
     path: str | Path, *, namespace: str = NAMESPACE_DEFAULT
 ) -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
-    """Return what a client needs from a configuration file: the peers, the secret and the path of the keys.
-
-    Raises ConfigurationError like `load_settings`.
-    """
-    with _named(path, namespace) as mapping:
+    """Return the peers, the secret and the key path from a configuration file. Raises like `load_settings`."""
+    with _error_context(path, namespace) as mapping:
         return settings_for_clients(mapping)
 
 
 @contextlib.contextmanager
-def _named(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
-    """Read a file, and add its path and the namespace to errors about its content."""
+def _error_context(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
+    """Yield the settings in a file, and prefix validation errors with its path and the namespace."""
     mapping = read_config_file(path, namespace)
     try:
         yield mapping
@@ -60,10 +61,13 @@ def _named(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
 
 
 def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Mapping[str, Any]:
-    """Return the content of a file under the key ``namespace``. The suffix of the file name determines the format.
+    """Parse a configuration file, in the format that its suffix indicates.
 
-    Raises ConfigurationError if the file cannot be read or parsed, if it has no such key, or if the library for its
-    format is not installed.
+    Returns:
+        The table under the key ``namespace``.
+
+    Raises:
+        ConfigurationError: The file cannot be read or parsed, lacks the key, or its parser is not installed.
     """
     suffix = Path(path).suffix.lower()
     if suffix not in _PARSERS:
@@ -83,23 +87,19 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     if not isinstance(section, Mapping):
         raise ConfigurationError(f"{path}: {namespace}: must be a table of settings, not {type(section).__name__}")
     if isinstance(keys := section.get("keys"), str):
-        # All commands find the keys, wherever they run.
+        # Resolve against the file's directory, so that the working directory does not matter.
         section = {**section, "keys": str(Path(path).parent / keys)}
     return section
 
 
-def _parse_toml(source: str) -> object:
-    return _library("tomllib", "TOML").loads(source)
-
-
 def _parse_yaml(source: str) -> object:
-    yaml = _library("yaml", "YAML")
+    yaml = _import_parser("yaml", "YAML")
 
     class UniqueKeyLoader(yaml.SafeLoader):  # type: ignore[misc, name-defined]
-        """Refuses equal keys. YAML's own loader would use the last one."""
+        """Rejects duplicate keys. The default loader keeps the last one."""
 
     def construct_mapping(loader: Any, node: Any) -> dict[str, Any]:
-        # Check this before merge keys (<<) are resolved, because their content may be overridden.
+        # Check before resolving merge keys (<<), whose contents may legitimately be overridden.
         own_keys = [key for key, _ in node.value if key.tag != "tag:yaml.org,2002:merge"]
         _table_of_unique_keys([(loader.construct_object(key), None) for key in own_keys])
         loader.flatten_mapping(node)
@@ -109,14 +109,14 @@ def _parse_yaml(source: str) -> object:
     try:
         return yaml.load(source, UniqueKeyLoader)
     except yaml.MarkedYAMLError as error:
-        # The text of the exception has several lines, with an excerpt of the file.
-        place = error.problem_mark
-        where = f": line {place.line + 1}, column {place.column + 1}" if place is not None else ""
+        # The exception's own message spans several lines and quotes the file.
+        mark = error.problem_mark
+        where = f": line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
         raise ValueError(f"{error.problem}{where}") from None
     except yaml.YAMLError as error:
         raise ValueError(error) from None
     except (AttributeError, TypeError) as error:
-        # This is how the library fails on a value that does not fit its tag, such as !!timestamp.
+        # PyYAML raises these for a value that does not match its tag, such as !!timestamp.
         raise ValueError(f"a value does not match its tag: {error}") from None
 
 
@@ -124,12 +124,12 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     ".yaml": _parse_yaml,
     ".yml": _parse_yaml,
     ".json": lambda source: json.loads(source, object_pairs_hook=_table_of_unique_keys),
-    ".hjson": lambda source: _library("hjson", "HJSON").loads(source, object_pairs_hook=_table_of_unique_keys),
-    ".toml": _parse_toml,
+    ".hjson": lambda source: _import_parser("hjson", "HJSON").loads(source, object_pairs_hook=_table_of_unique_keys),
+    ".toml": lambda source: _import_parser("tomllib", "TOML").loads(source),
 }
 
 
-def _library(module: str, file_format: str) -> ModuleType:
+def _import_parser(module: str, file_format: str) -> ModuleType:
     try:
         return importlib.import_module(module)
     except ModuleNotFoundError:

@@ -1,7 +1,8 @@
-"""The settings of a peer. For what each one means, see docs/operations.md, "Settings".
+"""The settings of a peer. See docs/operations.md, "Settings".
 
-Names are in snake_case here, and in camelCase in configuration files. Times are in ms, sizes in bytes. Every class
-checks its values when an object is created, also by `dataclasses.replace`, so a `Settings` object is always valid.
+Names are snake_case here and camelCase in configuration files. Durations are in milliseconds, as in zmq-raft, and sizes
+in bytes. Every class validates its values on construction, including by `dataclasses.replace`, so a `Settings` object
+is always valid.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_
 from zmqraft.server.config.validation import Section, camel_case, choice, flag, integer, parsed, setting, table, text
 
 _WEBMONITOR_PORT = 8050
-#: Room for the other frames of a message with entries, in bytes: the secret, ids and numbers.
+#: Allowance for the header frames of a message with entries (secret, ids and integers), in bytes.
 _MESSAGE_HEAD_SIZE_MAX = 64 * 1024
-#: The key that commands use, if the setting ``keys`` names a directory.
+#: The key file that commands use if the ``keys`` setting is a directory.
 CLIENT_KEY = "admin"
 _WEBMONITOR_PROTOCOLS = ("http", "https")
 
 _port = integer(1, 65535)
-#: Up to about 25 days. Every clock and poll call supports that.
+#: Up to about 25 days, which every clock and poll call supports.
 _timer = integer(1, 2**31 - 1)
 _count = integer(1)
 _connect_url = parsed(parse_url)
@@ -34,7 +35,7 @@ _bind_url = parsed(parse_bind_url)
 
 
 def _parse_web_url(url: str) -> tuple[str, str, int]:
-    """Return the protocol, host and port in the url of a web monitor. Raises ConfigurationError."""
+    """Return the protocol, host and port of a web monitor URL, or raise ConfigurationError."""
     proto, separator, rest = url.partition("://")
     if not separator or proto.lower() not in _WEBMONITOR_PROTOCOLS:
         raise ConfigurationError(f"invalid url {url!r}: it must begin with http:// or https://")
@@ -49,9 +50,14 @@ def _web_url(value: object) -> str:
 
 @dataclass(frozen=True)
 class PeerAddress(Section):
-    """An entry of the list of peers: its id, its url, and the urls of its PUB socket and its web monitor, if any.
+    """An item in the list of peers.
 
-    With keys, ``plain`` is another url of the same peer, for programs without keys.
+    Attributes:
+        id: The id of the peer.
+        url: The URL of its ROUTER socket.
+        pub: The URL of its broadcast socket.
+        www: The URL of its web monitor.
+        plain: An additional plaintext URL for clients and peers without keys. Only valid in a cluster with keys.
     """
 
     id: str = field(metadata={"check": text})
@@ -62,7 +68,17 @@ class PeerAddress(Section):
 
     @classmethod
     def from_value(cls, value: object) -> PeerAddress:
-        """Create a peer as configuration files write it: a table of its fields, a pair of id and url, or a url."""
+        """Parse a peer from a configuration file.
+
+        Args:
+            value: A table of fields, an ``[id, url]`` pair, or a URL.
+
+        Returns:
+            The validated address.
+
+        Raises:
+            ConfigurationError: The value is invalid.
+        """
         if isinstance(value, str):
             address = cls._try("url", _connect_url, value)
             return cls(split_key(address)[0], address)
@@ -75,7 +91,7 @@ class PeerAddress(Section):
 
 @dataclass(frozen=True)
 class CompactStateSettings(Section):
-    """The state machine that ``zmqraft compact`` loads, and its keyword arguments."""
+    """The state machine that ``zmqraft data compact`` loads, and its keyword arguments."""
 
     _PREFIX = "data.compact.state."
 
@@ -85,10 +101,18 @@ class CompactStateSettings(Section):
 
 @dataclass(frozen=True)
 class CompactSettings(Section):
-    """When the log is compacted, and what is kept of it.
+    """The compaction and retention policy. ``after_entries`` and the later settings are zmqraft extensions.
 
-    A snapshot that is moved to ``install`` can be installed; with ``watch``, the peer looks for one there. zmq-raft
-    does not have ``after_entries`` and the settings after it.
+    Attributes:
+        install: The path from which an externally created snapshot is installed.
+        watch: Whether to poll ``install`` and install a snapshot found there.
+        state: The state machine for offline compaction.
+        after_entries: Take a snapshot after this many entries since the last one. None means no limit.
+        after_bytes: Take a snapshot after this many bytes of entries since the last one. None means no limit.
+        keep_files: How many index files to keep once their entries and request ids are obsolete. None keeps all.
+        consumer_bytes_max: How many bytes of entries to retain for lagging consumers.
+        keep_snapshots: How many old snapshots to keep under timestamped names. The same limit applies to logs that a
+            leader's snapshot has replaced.
     """
 
     _PREFIX = "data.compact."
@@ -96,21 +120,27 @@ class CompactSettings(Section):
     install: str = setting("compact/snap.new", text)
     watch: bool = setting(False, flag)
     state: CompactStateSettings = field(default_factory=CompactStateSettings)
-    #: Take a snapshot after this many entries, or this many bytes of entries, since the last one. None sets no limit.
     after_entries: int | None = setting(None, _count)
     after_bytes: int | None = setting(None, _count)
-    #: Keep this many of the index files whose entries and request ids are no longer needed. Older ones are deleted.
-    #: None keeps all of them.
     keep_files: int | None = setting(None, integer(0))
-    #: Keep up to this many bytes of entries for consumers that are behind.
     consumer_bytes_max: int = setting(1 << 30, integer(0))
-    #: Keep this many old snapshots, and as many logs that a leader's snapshot has replaced, under a name with the date.
     keep_snapshots: int = setting(constants.ROTATED_FILES_MAX, integer(0))
 
 
 @dataclass(frozen=True)
 class DataSettings(Section):
-    """Where a peer keeps its data. Names are relative to `directory`, unless they are absolute paths."""
+    """The storage locations of a peer. Relative paths are resolved against `directory`.
+
+    Attributes:
+        path: The data directory.
+        append_id_to_path: Whether to use a subdirectory of ``path`` named after the peer.
+        raft: The file with the term, vote and configuration.
+        log: The log directory.
+        snapshot: The snapshot file.
+        state: The file of a persistent state machine.
+        compact: The compaction policy.
+        peer_id: The id of the peer that owns the data. Set by `Settings`.
+    """
 
     _PREFIX = "data."
 
@@ -121,7 +151,6 @@ class DataSettings(Section):
     snapshot: str = setting("snap", text)
     state: str = setting("state.pers", text)
     compact: CompactSettings = field(default_factory=CompactSettings)
-    #: The id of the peer that owns the data; `Settings` fills it in.
     peer_id: str = field(default="", repr=False, compare=False, metadata={"internal": True})
 
     def __post_init__(self) -> None:
@@ -131,7 +160,7 @@ class DataSettings(Section):
             raise self.error("append_id_to_path", reason)
         owners: dict[Path, str] = {}
         values = {name: getattr(self, name) for name in ("raft", "log", "snapshot", "state")}
-        # The peer removes what it has installed from ``compact.install``, so that must not be one of its own files.
+        # The peer deletes ``compact.install`` after installing it, so it must not be one of the peer's own files.
         for name, value in {**values, "compact.install": self.compact.install}.items():
             other = owners.setdefault(self.directory / value, name)
             if other != name:
@@ -164,7 +193,7 @@ class DataSettings(Section):
 
     @property
     def compact_install_path(self) -> Path:
-        """Where the peer finds a snapshot to install."""
+        """The path from which a snapshot is installed."""
         return self.directory / self.compact.install
 
 
@@ -177,7 +206,13 @@ class _RouterSettings(Section):
 
 @dataclass(frozen=True)
 class BroadcastSettings(Section):
-    """The PUB socket: the url for subscribers (None: no broadcast), what to bind (None: the url), and the heartbeat."""
+    """The settings of the socket that publishes the log.
+
+    Attributes:
+        url: The URL advertised to subscribers. None disables broadcasting.
+        bind: The URL to bind. Defaults to ``url``.
+        broadcast_heartbeat_interval: The interval between heartbeats, in milliseconds.
+    """
 
     _PREFIX = "broadcast."
 
@@ -187,13 +222,13 @@ class BroadcastSettings(Section):
 
     @property
     def bind_url(self) -> str | None:
-        """The url that the PUB socket binds; None without broadcast."""
+        """The URL that the PUB socket binds; None without broadcast."""
         return None if self.url is None else self.bind or self.url
 
 
 @dataclass(frozen=True)
 class WebMonitorBindSettings(Section):
-    """What the web monitor binds, if that differs from its public address; and the paths of PEM files for https."""
+    """The web monitor's bind address, if it differs from the public one, and the PEM files for HTTPS."""
 
     _PREFIX = "webmonitor.bind."
 
@@ -207,24 +242,31 @@ class WebMonitorBindSettings(Section):
 
 @dataclass(frozen=True)
 class WebMonitorSettings(Section):
-    """The address of the web monitor, and whether there is one."""
+    """The settings of the web monitor.
+
+    Attributes:
+        enable: Whether to serve the web monitor.
+        host: Its public host name.
+        port: Its public port.
+        proto: "http" or "https". None uses the protocol of ``bind``.
+        bind: The bind address and the TLS files.
+    """
 
     _PREFIX = "webmonitor."
 
     enable: bool = setting(False, flag)
     host: str = setting("localhost", text)
     port: int = setting(_WEBMONITOR_PORT, _port)
-    #: None uses the protocol in ``bind``.
     proto: str | None = setting("http", choice(*_WEBMONITOR_PROTOCOLS), optional=True)
     bind: WebMonitorBindSettings = field(default_factory=WebMonitorBindSettings)
 
     @property
     def url(self) -> str:
-        """The public url of the web monitor."""
+        """The public URL of the web monitor."""
         return f"{self.proto or self.bind.proto or 'http'}://{self.host}:{self.port}"
 
     def at(self, url: str) -> WebMonitorSettings:
-        """Return these settings, enabled, with another public url. Raises ConfigurationError if it is not valid."""
+        """Return an enabled copy with another public URL, or raise ConfigurationError if the URL is invalid."""
         proto, host, port = _parse_web_url(url)
         return replace(self, enable=True, proto=proto, host=host, port=port)
 
@@ -247,42 +289,73 @@ def _read_keys(value: object) -> Keys:
 
 @dataclass(kw_only=True)
 class Limits:
-    """Limits of a peer that nobody needs to set, except tests: with lower ones, a little data is enough."""
+    """Internal limits of a peer. Tests lower them, so that little data is needed to reach them."""
 
-    #: With fewer unsynced bytes than this, a leader syncs in its own thread: a background thread would take longer.
+    #: Below this many unsynced bytes, a leader syncs inline, because the handoff to a thread would cost more.
     background_size_min: float = 64 * 1024
-    #: At most this many updates may be uncommitted. Further ones are dropped, and their clients repeat them.
+    #: Maximum number of uncommitted updates. Further updates are dropped, and their clients retry.
     uncommitted_count_max: int = 262_144
-    #: From this many on, or half of the bytes, each client can add only its share.
+    #: Per-client quotas apply from this many uncommitted updates, or from half of the byte limit.
     overload_count_min: int = 131_072
-    #: The peer tells our other peers that it takes this many bytes of entries, or of a snapshot, in one message.
+    #: The maximum bytes of entries or snapshot data per message, as advertised to zmqraft peers.
     append_size_max: int = constants.PACKED_APPEND_SIZE_MAX
-    #: Until a link has proved to be faster, requests with more bytes than this are sent in fragments.
+    #: Requests larger than this many bytes are fragmented until the link has proved to be faster.
     fragment_size_min: int = 8 * 1024
-    #: While a snapshot is written, each pause in which others can use the disk takes at most this many seconds.
+    #: The longest pause between writes of a snapshot, in seconds. The pauses leave disk bandwidth for the log.
     snapshot_pause_max: float = 0.1
-    #: After a new update, the next turn that checks everything comes within this many seconds. It tells clients that
-    #: slow updates were accepted, so this must not be more than `client_requests.ACCEPT_AFTER`.
+    #: Maximum seconds from a new update to the next full iteration. That iteration tells clients that slow updates were
+    #: accepted, so this must not exceed ``ACCEPT_AFTER`` in ``engine/clients/requests.py``.
     fast_path_s: float = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings(Section):
-    """All settings of one peer.
+    """All settings of one peer. Durations are in milliseconds, and sizes in bytes.
 
-    ``peers`` lists the founders of a new cluster, and later also the peers that this one adds while it leads. A peer
-    that is not in its own list needs ``router_bind``. If a setting is wrong, ConfigurationError states its key path and
-    its value.
+    Attributes:
+        id: The id of this peer.
+        peers: The initial members of a new cluster. Later, this peer adds any missing ones while it is the leader.
+        data: The storage locations and the compaction policy.
+        secret: The cluster secret, which every message must include.
+        keys: This peer's key file. Without it, connections are not encrypted. A zmqraft extension.
+        label: A human-readable name.
+        router_bind: The URL to bind, ``router.bind`` in files. Required if this peer is not in ``peers``.
+        broadcast: The settings of the publisher.
+        webmonitor: The settings of the web monitor.
+        election_timeout_min: The lower bound of the randomized election timeout.
+        election_timeout_max: Its upper bound.
+        rpc_timeout: The retransmission timeout of vote requests.
+        append_entries_heartbeat_interval: The interval between the leader's heartbeats.
+        append_entries_rpc_timeout_min: The retransmission timeout of heartbeats.
+        append_entries_rpc_timeout_max: The retransmission timeout of entries and snapshot chunks.
+        max_log_entry_data_size: The maximum payload of an entry.
+        peer_msg_data_size: The size limit for the entries in one message to a peer.
+        request_id_ttl: How long request ids are retained for deduplication. With None, their timestamps are not checked
+            and they are never evicted, regardless of ``request_id_cache_max``.
+        request_id_ttl_accept_margin: The tolerated clock skew for the timestamps in request ids.
+        request_id_cache_max: Above this many request ids, the oldest are evicted early, but never within a minute. None
+            means no limit.
+        request_entries_high_watermak: The maximum number of concurrent RequestEntries streams. The spelling is
+            zmq-raft's.
+        request_entries_ttl: The idle timeout of such a stream.
+        request_entries_pipelines: The number of responses with entries in flight per stream.
+        request_entries_snapshot_pipelines: The number of snapshot chunks in flight per stream.
+        request_entries_entry_size_limit_pipeline: After a larger response, the stream waits for an acknowledgement.
+        index_file_capacity: The number of entries per index file, rounded up to a power of two.
+        prevent_spiral_elections: Enables pre-vote: an election starts only if a majority would grant its vote.
+        moved_urls: Internal. Maps the stored URLs of members that have moved to their new URLs, until the cluster
+            configuration has been updated.
+
+    Raises:
+        ConfigurationError: A setting is invalid. The message gives its key path and value.
     """
 
     id: str = field(metadata={"check": text})
     peers: tuple[PeerAddress, ...]
     data: DataSettings = field(metadata={"section": DataSettings})
     secret: bytes = field(default=b"", repr=False, metadata={"check": _bytes, "read": _read_secret})
-    #: The key file of this peer. Without one, connections are not encrypted. zmq-raft does not have this setting.
     keys: Keys | None = field(default=None, metadata={"check": _read_keys, "optional": True})
     label: str | None = setting(None, text)
-    #: ``router.bind`` in configuration files.
     router_bind: str | None = field(default=None, metadata={"internal": True})
     broadcast: BroadcastSettings = field(default_factory=BroadcastSettings)
     webmonitor: WebMonitorSettings = field(default_factory=WebMonitorSettings)
@@ -296,24 +369,18 @@ class Settings(Section):
         constants.MAX_LOG_ENTRY_DATA_SIZE, integer(1, constants.INDEX_FILE_DATA_SIZE_MAX - constants.ENTRY_HEADER_SIZE)
     )
     peer_msg_data_size: int = setting(constants.PEER_MSG_DATA_SIZE, _count)
-    #: None: the times in request ids are not checked, and no id is forgotten, whatever `request_id_cache_max` says.
     request_id_ttl: int | None = setting(constants.REQUEST_ID_TTL_MS, _count, optional=True)
     request_id_ttl_accept_margin: int = setting(constants.REQUEST_ID_TTL_ACCEPT_MARGIN_MS, integer(0))
-    #: If there are more request ids than this, old ones are forgotten before `request_id_ttl`, but never within a
-    #: minute. None sets no limit.
     request_id_cache_max: int | None = setting(constants.REQUEST_ID_CACHE_MAX, _count, optional=True)
     request_entries_high_watermak: int = setting(constants.REQUEST_ENTRIES_HIGH_WATERMARK, _count)
     request_entries_ttl: int = setting(constants.REQUEST_ENTRIES_TTL_MS, _timer)
     request_entries_pipelines: int = setting(constants.REQUEST_ENTRIES_PIPELINES, _count)
     request_entries_snapshot_pipelines: int = setting(constants.REQUEST_ENTRIES_SNAPSHOT_PIPELINES, _count)
     request_entries_entry_size_limit_pipeline: int = setting(constants.PEER_MSG_DATA_SIZE, _count)
-    #: Entries in an index file; rounded up to a power of two. The limit is the largest power of two that fits.
     index_file_capacity: int = setting(
         constants.INDEX_FILE_CAPACITY, integer(1, 1 << (constants.INDEX_FILE_CAPACITY_MAX.bit_length() - 1))
     )
     prevent_spiral_elections: bool = setting(True, flag)
-    #: Maps the urls that the cluster knows to the new ones of members that have moved. The peer removes them when the
-    #: cluster knows the new ones.
     moved_urls: dict[str, str] = field(default_factory=dict, repr=False, compare=False, metadata={"internal": True})
 
     def __post_init__(self) -> None:
@@ -390,24 +457,24 @@ class Settings(Section):
 
     @property
     def own_address(self) -> PeerAddress | None:
-        """This peer's entry in ``peers``; None for a peer that joins."""
+        """This peer's item in ``peers``, or None for a joining peer."""
         return next((peer for peer in self.peers if peer.id == self.id), None)
 
     @property
     def url(self) -> str:
-        """The url at which others reach this peer. For a peer that joins, it is the url that it binds."""
+        """The URL at which others reach this peer. For a joining peer, this is the bind URL."""
         own = self.own_address
         return own.url if own is not None else with_key(self.bind_url, self.keys.public if self.keys else "")
 
     @property
     def bind_url(self) -> str:
-        """The url that the ROUTER socket binds."""
+        """The URL that the ROUTER socket binds."""
         own = self.own_address
         return self.router_bind or (split_key(own.url)[0] if own is not None else "")
 
     @property
     def local_urls(self) -> dict[str, str]:
-        """The urls by id that clients on this host use instead of the advertised ones: this peer's, if it differs.
+        """URL overrides by id for clients on this host: this peer's bind address, if one is set.
 
         Behind NAT without hairpinning, a host cannot reach its own public address.
         """
@@ -419,15 +486,15 @@ class Settings(Section):
 
     @property
     def plain_url(self) -> str | None:
-        """The url that the ROUTER socket binds for programs without keys, if there are keys."""
+        """The additional plaintext URL of a peer with keys, or None."""
         own = self.own_address
         return own.plain if own is not None else None
 
     @property
     def message_size_max(self) -> int:
         """The size of the largest message that the peer accepts, in bytes."""
-        # The largest messages contain entries: either one of any size, or several up to one of the other two limits.
-        # Packed entries also have a table of 4 bytes for each, and the smallest entry has 21.
+        # The largest messages carry either one entry of maximum size, or a batch up to one of the other two limits. A
+        # packed batch adds a 4-byte offset per entry, and the smallest entry is 21 bytes.
         return _MESSAGE_HEAD_SIZE_MAX + max(
             self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE,
             5 * max(self.peer_msg_data_size, constants.PACKED_APPEND_SIZE_MAX) // 4,
@@ -435,21 +502,19 @@ class Settings(Section):
 
     @property
     def peer_urls(self) -> list[tuple[str, str]]:
-        """The ``(id, url)`` of every peer, as a new cluster stores them.
+        """The ``(id, url)`` pairs that a new cluster stores as its configuration.
 
-        If a peer can also be reached without keys, this is that url, because peers of zmq-raft need it.
+        A plaintext URL takes precedence, because zmq-raft peers need it.
         """
         return [(peer.id, peer.plain or peer.url.removesuffix(f"?key={NO_KEY}")) for peer in self.peers]
 
-    # --- the keys of members ------------------------------------------------------------------------------------------
-
     def keys_of(self, members: Iterable[tuple[str, str]]) -> frozenset[str]:
-        """Return the public keys of members, which the configuration of the cluster lists as (id, url)."""
+        """Return the public keys of members, given as ``(id, url)`` pairs from the cluster configuration."""
         known = {peer.id: split_key(peer.url)[1] for peer in self.peers}
         return frozenset(split_key(url)[1] or known.get(peer_id, "") for peer_id, url in members) - {"", NO_KEY}
 
     def link_urls(self, members: Mapping[str, str]) -> dict[str, str]:
-        """Return the urls at which this peer reaches members, from those in the configuration of the cluster."""
+        """Map member URLs from the cluster configuration to the URLs that this peer connects to, by id."""
         return {peer_id: self._link_url(peer_id, url) for peer_id, url in members.items()}
 
     def _link_url(self, peer_id: str, url: str) -> str:
@@ -457,7 +522,8 @@ class Settings(Section):
             return self.moved_urls.get(url, url)
         if any(peer.plain is not None for peer in self.peers):
             return with_key(url, NO_KEY)
-        # The cluster is older than its keys. If the key is not known, a wrong one leads to a warning that says so.
+        # The stored configuration predates the keys. For an unknown key, use a wrong one: the handshake then fails with
+        # a warning that explains the problem.
         return with_key(url, next(iter(self.keys_of([(peer_id, url)])), self.keys.public))
 
     @classmethod
@@ -470,13 +536,25 @@ class Settings(Section):
         pub: str | None = None,
         www: str | None = None,
     ) -> Settings:
-        """Create the settings of one peer from what a configuration file contains under its root key.
+        """Create the settings of one peer from the contents of a configuration file.
 
-        ``id``, ``bind``, ``pub`` and ``www`` override the file, like the flags of ``zmqraft run``. Since one file
-        serves all peers, ``pub`` and ``www`` in the peer's own entry override ``broadcast.url`` and ``webmonitor``.
-        Raises ConfigurationError with the value and its key path below the root.
+        One file serves all peers, so ``pub`` and ``www`` in the peer's own item override ``broadcast.url`` and
+        ``webmonitor``. The keyword arguments override the file, like the options of ``zmqraft run``.
+
+        Args:
+            mapping: The table under the file's top-level key, with camelCase names.
+            id: The id of the peer.
+            bind: The URL that the ROUTER socket binds.
+            pub: The broadcast URL.
+            www: The URL of the web monitor.
+
+        Returns:
+            The validated settings.
+
+        Raises:
+            ConfigurationError: A setting is unknown, missing or invalid. The message gives its key path and value.
         """
-        # The console section holds the settings of zmq-raft's own console.
+        # The console section configures zmq-raft's console.
         values = {key: value for key, value in mapping.items() if key != "console"}
         if id is not None:
             values["id"] = id
@@ -504,10 +582,7 @@ def _key_file(value: str, name: str) -> Path:
 
 
 def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
-    """Return the peers, the secret and the path of the keys from the content of a configuration file, for clients.
-
-    Without an admin's key, clients on the machine of a peer use that of the peer. Raises ConfigurationError.
-    """
+    """Return the peers, the secret and the key path for a client, from the contents of a configuration file."""
     if "peers" not in mapping:
         raise Settings.error("peers", "is missing")
     peers = _read_peers(mapping["peers"])
@@ -515,6 +590,7 @@ def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress,
     if mapping.get("keys") is None:
         return peers, secret, None
     keys = Settings._try("keys", text, mapping["keys"])
+    # Without the admin key, a client on a peer's machine falls back to that peer's key.
     paths = [_key_file(keys, name) for name in (CLIENT_KEY, *(peer.id for peer in peers))]
     return peers, secret, str(next((path for path in paths if os.path.exists(path)), paths[0]))
 
@@ -527,7 +603,7 @@ def _read_peers(value: object) -> tuple[PeerAddress, ...]:
         try:
             peers.append(PeerAddress.from_value(item))
         except ConfigurationError as error:
-            # The message begins with the name of the field, unless the item as a whole is not a peer.
+            # For a table, the message starts with the name of the field.
             separator = "." if isinstance(item, Mapping) else ": "
             raise ConfigurationError(f"peers[{position}]{separator}{error}") from None
     return tuple(peers)

@@ -1,6 +1,6 @@
-"""What all sections of the settings have in common: every field has a check, and a section can be read from a table.
+"""The base class of settings sections, and the validators for their fields.
 
-Every error is one line that begins with the key path of the setting.
+Every error message is a single line that starts with the key path of the setting.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError
 
-#: Returns the value of a setting, perhaps in a canonical form, or raises ConfigurationError with the reason.
+#: Returns the value of a setting, possibly normalized, or raises ConfigurationError.
 Check = Callable[[Any], Any]
 _Section = TypeVar("_Section", bound="Section")
 
@@ -22,19 +22,23 @@ _VALUE_LENGTH_MAX = 60
 
 
 def setting(default: Any, check: Check, *, optional: bool = False) -> Any:
-    """Define a field of a `Section`. With ``optional``, or if the default is None, it may be None."""
+    """Define a field of a `Section`. It accepts None if ``optional`` is set or the default is None."""
     return field(default=default, metadata={"check": check, "optional": optional or default is None})
 
 
 class Section:
-    """The base class of the settings, which are frozen dataclasses.
+    """Base class of the settings, which are frozen dataclasses.
 
-    A field that is a section itself has its class as the default factory. ``metadata`` of a field can have these keys:
-    "check", a `Check`; "optional", whether None is allowed; "section", the class of a section without a default;
-    "read", which converts the value in a configuration file; and "internal", for fields that a file cannot set.
+    A nested section uses its class as the default factory. The ``metadata`` of a field supports these keys:
+
+    - ``check``: The validator.
+    - ``optional``: Whether None is allowed.
+    - ``section``: The class of a nested section that has no default.
+    - ``read``: Converts the value from a configuration file.
+    - ``internal``: The field cannot be set in a file.
     """
 
-    #: The key path of the section, with a dot at its end.
+    #: The key path of the section, with a trailing dot.
     _PREFIX = ""
 
     def __post_init__(self) -> None:
@@ -46,12 +50,12 @@ class Section:
                 self._set(item.name, self._try(item.name, item.metadata["check"], value))
 
     def _set(self, name: str, value: object) -> None:
-        """Assign to a field while the object is being created."""
+        """Assign to a frozen field during initialization."""
         object.__setattr__(self, name, value)
 
     @classmethod
     def error(cls, name: str, reason: str) -> ConfigurationError:
-        """Return the error for a wrong value of the field ``name``."""
+        """Return the error for an invalid value of the field ``name``."""
         return ConfigurationError(f"{cls._PREFIX}{camel_case(name)}: {reason}")
 
     @classmethod
@@ -63,15 +67,12 @@ class Section:
 
     @classmethod
     def from_table(cls: type[_Section], value: object) -> _Section:
-        """Create the section from a table in a configuration file. Raises ConfigurationError."""
+        """Create the section from a table in a configuration file, or raise ConfigurationError."""
         return cls(**cls._read(table(value)))
 
     @classmethod
     def _read(cls, values: Mapping[str, Any], *others: str) -> dict[str, Any]:
-        """Return the values in a table by the names of their fields. ``others`` are keys that the caller reads.
-
-        Unknown keys are errors, so that typos are noticed.
-        """
+        """Return the values of a table by field name. ``others`` are extra keys that the caller handles."""
         items = {camel_case(item.name): item for item in fields(cast(Any, cls)) if "internal" not in item.metadata}
         for key in values:
             if key not in items and key not in others:
@@ -97,30 +98,30 @@ def _section_of(item: Field[Any]) -> type[Section] | None:
 
 
 def camel_case(name: str) -> str:
-    """Return the name in configuration files of the setting that is called ``name`` in Python."""
+    """Convert the Python name of a setting to its name in configuration files."""
     first, *others = name.split("_")
     return first + "".join(word.capitalize() for word in others)
 
 
-# --- checks ---------------------------------------------------------------------------------------------------------
+# --- validators -----------------------------------------------------------------------------------------------------
 
 
 def text(value: object) -> str:
-    """Accept a string that is not empty."""
+    """Accept a non-empty string."""
     if not isinstance(value, str):
         hint = "; put it in quotes" if isinstance(value, (int, float)) else ""
-        raise ConfigurationError(f"must be a string, not {_shown(value)}{hint}")
+        raise ConfigurationError(f"must be a string, not {_describe(value)}{hint}")
     if not value:
         raise ConfigurationError("must not be empty")
     if "\0" in value:
-        raise ConfigurationError(f"must not contain a null character: {_shown(value)}")
+        raise ConfigurationError(f"must not contain a null character: {_describe(value)}")
     return value
 
 
 def flag(value: object) -> bool:
     """Accept true and false."""
     if not isinstance(value, bool):
-        raise ConfigurationError(f"must be true or false, not {_shown(value)}")
+        raise ConfigurationError(f"must be true or false, not {_describe(value)}")
     return value
 
 
@@ -129,9 +130,9 @@ def integer(low: int, high: int = INTEGER_MAX) -> Check:
 
     def check(value: object) -> int:
         if not isinstance(value, int) or isinstance(value, bool):
-            raise ConfigurationError(f"must be an integer, not {_shown(value)}")
+            raise ConfigurationError(f"must be an integer, not {_describe(value)}")
         if not low <= value <= high:
-            raise ConfigurationError(f"must be between {low} and {high}, not {_shown(value)}")
+            raise ConfigurationError(f"must be between {low} and {high}, not {_describe(value)}")
         return value
 
     return check
@@ -142,36 +143,36 @@ def choice(*choices: str) -> Check:
 
     def check(value: object) -> object:
         if not isinstance(value, str) or value not in choices:
-            raise ConfigurationError(f"must be one of {', '.join(choices)}, not {_shown(value)}")
+            raise ConfigurationError(f"must be one of {', '.join(choices)}, not {_describe(value)}")
         return value
 
     return check
 
 
 def parsed(parse: Callable[[str], str]) -> Check:
-    """Accept a string that ``parse`` accepts, and use the spelling that it returns."""
+    """Accept a string that ``parse`` accepts, and use its normalized form."""
     return lambda value: parse(text(value))
 
 
 def table(value: object) -> Mapping[str, Any]:
     """Accept a mapping."""
     if not isinstance(value, Mapping):
-        raise ConfigurationError(f"must be a table of settings, not {_shown(value)}")
+        raise ConfigurationError(f"must be a table of settings, not {_describe(value)}")
     return value
 
 
 def _suggestion(key: str, known: Iterable[str]) -> str:
-    """Return a hint at a known name that is similar, ignoring case and underscores, or else all known names."""
-    spellings = {_folded(name): name for name in known}
-    close = difflib.get_close_matches(_folded(key), spellings, n=1)
+    """Suggest a similar known name, ignoring case and separators, or list all known names."""
+    spellings = {_normalize(name): name for name in known}
+    close = difflib.get_close_matches(_normalize(key), spellings, n=1)
     return f"; did you mean {spellings[close[0]]}?" if close else f"; the settings here are {', '.join(sorted(known))}"
 
 
-def _folded(key: str) -> str:
+def _normalize(key: str) -> str:
     return re.sub(r"[-_\s]", "", key).lower()
 
 
-def _shown(value: object) -> str:
+def _describe(value: object) -> str:
     shown = repr(value)
     if len(shown) > _VALUE_LENGTH_MAX:
         shown = shown[: _VALUE_LENGTH_MAX - 3] + "..."

@@ -1,7 +1,7 @@
-"""Passes committed entries to the user's state machine, in the peer's thread or in a separate one.
+"""Passes committed entries to the state machine, in the peer's thread or in a separate one.
 
-Batches are applied in order, each once. After a failure, nothing more is applied. A slow state machine in a separate
-thread does not hold up the peer, because the queue in between is bounded.
+Batches are applied in order, exactly once, and nothing is applied after a failure. A slow state machine in a separate
+thread does not stall the peer: the peer stops submitting while the bounded queue is full.
 """
 
 from __future__ import annotations
@@ -18,28 +18,37 @@ from zmqraft.server.engine.status import SECONDS, Histogram
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.local_updates import LocalUpdates
 
-#: What `StateMachineBase.snapshot` returns.
+#: The result of `StateMachineBase.snapshot`: a point-in-time view of the state.
 View = bytes | Iterable[bytes] | None
-#: Called with the index of the last entry applied, and the state machine's view of its state at that index. If the
-#: state machine raised an exception, that takes the place of the view.
+#: Called with the last applied index and the view at that index, or the exception that the state machine raised.
 ViewHandler = Callable[[int, View | BaseException], None]
 
-#: Maximum number of batches queued for a slow state machine.
+#: Maximum number of batches queued for the state machine.
 _QUEUE_MAX = 16
-#: How long a peer that is being closed waits for a state machine that is still applying entries, in seconds.
+#: Seconds that a closing peer waits for the state machine to finish applying entries.
 _CLOSE_TIMEOUT = 30.0
 
 logger = logging.getLogger(__name__)
 
 
 def restore_state(machine: StateMachineBase, snapshot: SnapshotBase) -> None:
-    """Restore a state machine from a snapshot if it has applied less than that. Passes on exceptions of `restore`."""
+    """Restore a state machine from a snapshot if it is behind the snapshot's index."""
     if machine.last_applied < snapshot.index:
         machine.restore(snapshot)
 
 
 class Applier:
-    """Passes entries to a state machine, in the caller's thread or in one of its own."""
+    """Passes entries to a state machine, in the caller's thread or in its own.
+
+    Args:
+        state_machine: Applies the entries.
+        local_updates: Receives the results, in the applying thread.
+        last_index: The last index that is already applied.
+        on_applied: Called in the applying thread with the last applied index.
+        on_error: Called once, in the applier thread, if the state machine fails there.
+        thread_name: The name of the applier thread. If empty, there is none, and `submit` and `restore` raise the state
+            machine's exceptions.
+    """
 
     def __init__(
         self,
@@ -50,12 +59,6 @@ class Applier:
         on_error: Callable[[BaseException], None] | None = None,
         thread_name: str = "",
     ) -> None:
-        """``last_index`` is the index of the last entry that is already applied. ``local_updates`` gets what the state
-        machine returns, and ``on_applied`` the index of the last entry applied, both in the thread that applies.
-
-        With ``thread_name``, that is a separate thread. If the state machine fails there, ``on_error`` is called once,
-        in that thread. Otherwise, `submit` and `restore` raise the exception.
-        """
         self._state_machine = state_machine
         self._local_updates = local_updates
         self._last_index = last_index
@@ -63,7 +66,7 @@ class Applier:
         self._on_error = on_error
         self._thread = BackgroundThread(thread_name) if thread_name else None
         self._has_failed = False
-        #: How long the state machine took for each batch.
+        #: The time spent applying each batch.
         self.seconds = Histogram(SECONDS)
 
     @property
@@ -80,14 +83,11 @@ class Applier:
         self._run(self._restore, snapshot)
 
     def take_view(self, on_view: ViewHandler) -> None:
-        """Ask the state machine for a snapshot between two batches.
-
-        ``on_view`` is called in the thread that applies.
-        """
+        """Request a snapshot between two batches. ``on_view`` is called in the applying thread."""
         self._run(self._take_view, on_view)
 
     def close(self) -> None:
-        """Apply what was submitted, then stop. May be called twice."""
+        """Apply the submitted batches and stop. Idempotent."""
         if self._thread is not None and not self._thread.close(_CLOSE_TIMEOUT):
             logger.error(
                 "the state machine did not finish applying entries within %g s; closing without it", _CLOSE_TIMEOUT

@@ -1,4 +1,4 @@
-"""Builds a peer from its settings. Every component can be replaced.
+"""Builds a peer from its settings. Every component is replaceable.
 
 The data directory is locked before anything in it is opened. If a later step fails, everything is closed again.
 """
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class _NoStateMachine(StateMachineBase):
-    """Applies nothing. For a peer whose clients only read the log."""
+    """A no-op state machine, for a peer whose clients only read the log."""
 
     inline = True
 
@@ -44,11 +44,8 @@ def open_persistence(settings: Settings, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
 
 
 def open_log(settings: Settings, **options: Any) -> FileLog:
-    """Open the log and the snapshot in the data directory. ``options`` are further arguments of `FileLog.open`.
-
-    A peer writes to its state file only after its log exists. So if the state file has content and the log is missing,
-    the log is lost, and this fails.
-    """
+    """Open the log and the snapshot in the data directory. ``options`` are passed to `FileLog.open`."""
+    # A peer writes its state file only after creating the log, so a non-empty state file implies that a log must exist.
     state_path = settings.data.raft_path
     return FileLog.open(
         settings.data.log_path,
@@ -63,7 +60,7 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
 
 
 def make_state_machine(settings: Settings) -> StateMachineBase:
-    """Return a `BroadcastStateMachine` if the settings have a broadcast url, else a state machine that does nothing."""
+    """Return a `BroadcastStateMachine` if a broadcast URL is set, and a no-op state machine otherwise."""
     if settings.broadcast.url is None:
         return _NoStateMachine()
     return BroadcastStateMachine.from_settings(settings, StatePersistence.open(settings.data.state_path))
@@ -78,20 +75,34 @@ def build_peer(
     random: Random | None = None,
     stopped: Callable[[], bool] = lambda: False,
 ) -> ZmqRaft:
-    """Return a peer that is ready to start. Each factory gets the settings; the peer owns what it returns.
+    """Open the data directory and create a peer.
 
-    If entries of the log are damaged, this call first fetches them from the other peers. Meanwhile it calls ``stopped``
-    from time to time, and raises ClosedError if that returns true.
+    Each factory is called with the settings, and the peer takes ownership of the result. If log entries are corrupt,
+    this call blocks until it has fetched them from the other peers.
 
-    Raises ConfigurationError if the data directory cannot be used, or belongs to another peer or cluster. Raises
-    CorruptionError or StorageError if its content cannot be used.
+    Args:
+        settings: The settings of the peer.
+        state_machine: Creates the state machine. The default only broadcasts entries, if a broadcast URL is set.
+        persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
+        log: Opens the log. The default is `FileLog`.
+        random: The source of randomness, as for election timeouts.
+        stopped: Polled during a log repair, which it aborts by returning True.
+
+    Returns:
+        A peer that has not been started.
+
+    Raises:
+        ConfigurationError: The data directory is unusable, or belongs to another peer or cluster.
+        CorruptionError: The data is corrupt and cannot be repaired.
+        StorageError: The data cannot be read or written.
+        ClosedError: ``stopped`` returned True.
     """
     with contextlib.ExitStack() as stack:
         lock = lock_directory(settings.data.directory)
         stack.callback(lock.close)
         state = persistence(settings)
         stack.callback(state.close)
-        settings = _compare_cluster(settings, state)
+        settings = _check_cluster(settings, state)
         entries = open_repaired(settings, log, state, stopped)
         stack.callback(entries.close)
         if entries.last_index > 0 and state.current_term == 0:
@@ -114,33 +125,38 @@ def build_peer(
         return peer
 
 
-def _compare_cluster(settings: Settings, state: PersistenceBase) -> Settings:
-    """Return the settings, with the new urls of members if the cluster has moved.
+def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
+    """Check the settings against the stored configuration.
 
-    Raises ConfigurationError if the data directory seems to belong to another cluster or peer. Mixed-up directories
-    could give votes and entries of one cluster to another. Signs of that are a stored configuration without any of the
-    configured peers, if the data does not say whose it is, and another url for this peer.
+    A mixed-up data directory could carry the votes and entries of one cluster into another.
+
+    Returns:
+        The settings, with ``moved_urls`` set if the cluster has moved.
+
+    Raises:
+        ConfigurationError: The data does not identify its owner and shares no peer with the settings, or has another
+            URL for this peer.
     """
     if state.peers is None:
         return settings
     stored = ClusterConfiguration.from_value(state.peers).urls
-    where = settings.data.raft_path
-    # If the data says whose it is, all configured peers may have been replaced since.
+    path = settings.data.raft_path
+    # Identified data needs no overlap, because all configured peers may have been replaced since.
     if not state.is_identified and not set(stored) & {settings.id, *(peer.id for peer in settings.peers)}:
         raise ConfigurationError(
-            f"{where} belongs to another cluster: its peers are {', '.join(sorted(stored))}, but the configuration "
+            f"{path} belongs to another cluster: its peers are {', '.join(sorted(stored))}, but the configuration "
             f"lists {', '.join(peer.id for peer in settings.peers)}; check data.path"
         )
     own, known_url = settings.own_address, stored.get(settings.id)
     if own is not None and known_url is not None and _has_moved(known_url, own.url):
-        # The list of peers is newer than the stored one. If the whole cluster has moved, its members find each other
-        # only through this list, and without a leader, nobody could tell the cluster.
-        place = split_key(own.url)[0]
+        # The configured list is newer than the stored one. If the whole cluster has moved, the members can find each
+        # other only through this list: updating the stored one would require a leader.
+        address = split_key(own.url)[0]
         logger.warning(
             "%s starts at %s, as in its configuration file, but the cluster knows it at %s. If it has moved, tell the "
             "cluster: zmqraft config -c FILE --addresses. If the file is outdated, correct it, and restart the peer",
             own.id,
-            place,
+            address,
             split_key(known_url)[0],
         )
         moved = {stored[peer.id]: peer.url for peer in settings.peers if peer.id in stored}
@@ -153,13 +169,13 @@ def _compare_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         )
     if own is not None and split_key(known_url or own.url)[0] not in (split_key(own.url)[0], own.plain):
         raise ConfigurationError(
-            f"the url of peer {settings.id!r} is {known_url} in {where}, but {own.url} in the configuration. "
+            f"the url of peer {settings.id!r} is {known_url} in {path}, but {own.url} in the configuration. "
             "Only a peer that keeps its key can change its url: add a new peer under a new id, and remove this one"
         )
     return settings
 
 
 def _has_moved(old_url: str, new_url: str) -> bool:
-    """Return whether these are different urls of the same peer, which has a key."""
-    (old_place, old_key), (new_place, new_key) = split_key(old_url), split_key(new_url)
-    return old_place != new_place and old_key == new_key != ""
+    """Return whether two URLs have the same public key but different addresses."""
+    (old_address, old_key), (new_address, new_key) = split_key(old_url), split_key(new_url)
+    return old_address != new_address and old_key == new_key != ""

@@ -1,18 +1,19 @@
-"""Compacts the log (section 7 of the paper): when the settings say so, on request, or with a snapshot from a file.
+"""Log compaction (Raft paper, §7), triggered by thresholds, by a request, or by an external snapshot file.
 
-A compaction has these steps. The peer serves its clients all the time:
+The peer keeps serving clients during all steps:
 
-1. The state machine returns a view of its state, between two batches, in the thread that applies entries.
-2. A background thread writes the view to a snapshot, with the configuration and the request ids at its index.
-3. If a consumer still needs entries, the snapshot waits, unless the log has grown too large. If a member may be a peer
-   of zmq-raft, the snapshot waits until all request ids up to its index may be forgotten (the
-   prune index), even after a restart. Such a peer does not get the ids with the snapshot, and could apply a repeated
-   update twice. A forced compaction does not wait.
-4. The snapshot is renamed into place in the background, and then the first index of the log moves up.
-5. Files that are no longer needed are deleted in the background, if the settings say so.
+1. The state machine returns a view of its state, between two batches, in the applying thread.
+2. A background thread writes the view to a snapshot, with the configuration and the request ids at its index. An
+   external snapshot is copied here instead.
+3. Unless forced, the compaction is deferred while a consumer needs the entries and the log is within its size limit. If
+   a member may be a zmq-raft peer, it is also deferred, even across restarts, until all request ids up to its index
+   have expired (the prune index). Such a peer does not receive the ids with a snapshot, and could apply a retried
+   update twice.
+4. The snapshot is renamed into place in the background, and then the first index of the log advances.
+5. Obsolete files are deleted in the background, according to the retention settings.
 
-A snapshot from a file is copied in step 2 instead of a view. There is one compaction at a time. If a snapshot cannot be
-written, the peer goes on. Only a failure in step 4 or 5 stops the peer, because then the state of the disk is unknown.
+One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
+because the state of the disk is then unknown.
 """
 
 from __future__ import annotations
@@ -38,28 +39,26 @@ from zmqraft.server.engine.engine import Engine
 from zmqraft.server.runtime.applier import ViewHandler
 from zmqraft.storage import SnapshotFile
 
-__all__ = ["CompactionHost", "Compactor", "configuration_at", "pieces_of"]
-
 logger = logging.getLogger(__name__)
 
-#: How often to check whether there is something to do, in seconds. The check waits for a turn that happens anyway, but
-#: not longer than this time once more.
+#: Seconds between checks for due work. A check piggybacks on another iteration, and is at most one interval late.
 _CHECK_INTERVAL = 1.0
-#: After a snapshot has failed, the next one by settings starts after this many seconds.
+#: Seconds before an automatic snapshot is retried after a failure.
 _RETRY_DELAY = 60.0
-#: A snapshot is written in pieces of this many bytes. After at least the given seconds of work there is a pause: as
-#: long as the work took, times the ratio, but not longer than `Limits.snapshot_pause_max`.
-_PIECE_SIZE = 1 << 18
+#: The size of each write to a snapshot, in bytes.
+_CHUNK_SIZE = 1 << 18
+#: After at least `_WORK_MIN` seconds of work, the writer pauses for `_PAUSE_RATIO` times as long, up to
+#: `Limits.snapshot_pause_max`.
 _WORK_MIN = 0.0005
 _PAUSE_RATIO = 2.0
-#: The request ids of this many entries are copied at once, which takes about a millisecond.
-_IDS_AT_ONCE = 32768
+#: The number of request ids copied per iteration, which takes about a millisecond.
+_IDS_PER_ITERATION = 32768
 
 _Result = TypeVar("_Result")
 
 
 class CompactionHost(Protocol):
-    """What a `Compactor` needs from the peer. All callbacks are called in the peer's thread."""
+    """The services that a `Compactor` requires from its peer. All callbacks run in the peer's thread."""
 
     def take_view(self, on_view: ViewHandler) -> None:
         """See `Applier.take_view`."""
@@ -70,23 +69,23 @@ class CompactionHost(Protocol):
         on_done: Callable[[_Result], None],
         on_error: Callable[[BaseException], None],
     ) -> None:
-        """Run ``work`` in the background, after earlier work, and then call one of the two callbacks."""
+        """Queue ``work`` for the background thread, and then call one of the callbacks."""
 
     def compacted(self, index: int) -> None:
-        """Note that the log now begins after ``index``."""
+        """Report that the log now starts after ``index``."""
 
 
 class _NotYetError(ValueError):
     """A snapshot cannot be installed yet."""
 
 
-class _RefusedError(Exception):
-    """A job cannot be done, for the reason in ``__cause__``, which was reported."""
+class _RejectedError(Exception):
+    """A job was rejected. The reason is in ``__cause__``, and must not be logged again."""
 
 
 @dataclass(slots=True)
 class _Job:
-    """One compaction, and the futures that wait for it. With ``force``, it does not wait for the prune index."""
+    """One compaction and the futures that await it. With ``force``, it is never deferred."""
 
     force: bool = False
     #: Use the snapshot file at ``data.compact.install`` instead of the state machine.
@@ -101,36 +100,37 @@ class _Job:
         self.futures.clear()
 
 
-#: The steps of a job, in the peer's thread. They yield work for the background, or None to get the state machine's last
-#: index and its view. They return the index of the snapshot.
+#: A job's coroutine, which runs in the peer's thread. It yields a function to run in the background, or None to receive
+#: the last applied index and the view. It returns the index of the snapshot.
 _Steps = Generator["Callable[[], Any] | None", Any, int]
 
 
 class Compactor:
-    """Runs the compactions of one peer. Use it in the peer's thread, except `request` and `close`."""
+    """Runs the compactions of one peer. Create it before the engine's first iteration.
+
+    Only `request` and `close` may be called from other threads.
+    """
 
     def __init__(self, settings: Settings, engine: Engine, log: LogBase) -> None:
-        """Call this before the engine's first turn."""
         self._id = settings.id
         self._compact = settings.data.compact
-        self._dropped_path = settings.data.compact_install_path
+        self._external_path = settings.data.compact_install_path
         self._engine = engine
         self._log = log
-        # The configuration below the first entry of the log.
+        # The configuration in effect before the first log entry, and its index.
         index, configuration = engine.raft.configurations.base
         self._base = (configuration, index)
         self._host: CompactionHost
-        # A complete snapshot that waits for the prune index.
-        self._waiting: SnapshotBase | None = None
+        # A complete snapshot whose compaction is deferred.
+        self._deferred: SnapshotBase | None = None
         self._searched = False
-        # The job under way.
+        # The job in progress.
         self._job: _Job | None = None
         self._check_at = -math.inf
         self._retry_at = -math.inf
-        # Whether the state machine does not support snapshots.
-        self._has_none = False
-        # The last log message about the snapshot in the file.
-        self._said = ""
+        self._is_unsupported = False
+        # The last rejection that was logged.
+        self._last_logged = ""
         self._lock = threading.Lock()
         self._requests: deque[_Job] = deque()
         self._closed = threading.Event()
@@ -140,20 +140,18 @@ class Compactor:
         self._host = host
 
     def snapshot_installed(self) -> None:
-        """Note that a leader's snapshot has replaced the log."""
+        """Handle the replacement of the log by a leader's snapshot."""
         context = self._log.snapshot.context
         if context.peers is not None:
             self._base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         else:
             index, configuration = self._engine.raft.configurations.base
             self._base = (configuration, min(index, self._log.snapshot.index))
-        if self._waiting is not None and self._waiting.index <= self._log.snapshot.index:
-            self._waiting = None
-
-    # --- from any thread ----------------------------------------------------------------------------------------------
+        if self._deferred is not None and self._deferred.index <= self._log.snapshot.index:
+            self._deferred = None
 
     def request(self, *, force: bool, install: bool) -> Future[int]:
-        """Request a compaction, with the state machine or, if ``install`` is set, with the dropped snapshot."""
+        """Request a compaction from the state machine or, with ``install``, from the external snapshot."""
         future: Future[int] = Future()
         future.set_running_or_notify_cancel()
         with self._lock:
@@ -164,9 +162,9 @@ class Compactor:
         return future
 
     def close(self) -> None:
-        """Abort a snapshot that is being written, and end all futures with ClosedError. May be called twice.
+        """Abort any snapshot in progress, and fail all futures with ClosedError. Idempotent.
 
-        Another thread may call this only after the peer's thread has ended.
+        Other threads may call this only after the peer's thread has exited.
         """
         with self._lock:
             self._closed.set()
@@ -175,29 +173,27 @@ class Compactor:
         for job in jobs:
             job.fail(ClosedError(f"peer {self._id} is closed"))
 
-    # --- time ---------------------------------------------------------------------------------------------------------
-
     def tick(self, now: float) -> float:
-        """Begin what is due. Returns when to call this again at the latest, unless there is a request before."""
+        """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
         if not self._engine.raft.is_admitted:
-            return math.inf  # It does not know the members, which belong in a snapshot.
+            return math.inf  # A snapshot includes the configuration, which is unknown before admission.
         if self._job is None and (self._requests or now >= self._check_at):
             self._check_at = now + _CHECK_INTERVAL
-            self._engine.set_compaction_blocker(self._reason_to_wait())
+            self._engine.set_compaction_blocker(self._blocking_reason())
             self._begin_next(now)
         return math.inf if self._job is not None else self._check_at + _CHECK_INTERVAL
 
     def _begin_next(self, now: float) -> None:
-        waiting = self._waiting
+        deferred = self._deferred
         if not self._searched:
             self._begin(_Job(), self._find)
         elif self._requests:
             with self._lock:
                 job = self._requests.popleft()
             self._begin(job, self._install if job.install else self._compact_with_view)
-        elif waiting is not None and self._why_wait(waiting.index) is None:
-            self._begin(_Job(), partial(self._place, snapshot=waiting))
-        elif waiting is None and self._is_due(now):
+        elif deferred is not None and self._deferral_reason(deferred.index) is None:
+            self._begin(_Job(), partial(self._replace_prefix, snapshot=deferred))
+        elif deferred is None and self._is_due(now):
             self._begin(_Job(), self._compact_with_view)
         elif (remove := self._log.begin_prune(self._compact.keep_files)) is not None:
             self._begin(_Job(is_critical=True), partial(self._prune, remove=remove))
@@ -207,19 +203,19 @@ class Compactor:
     def _begin(self, job: _Job, make_steps: Callable[[_Job], _Steps]) -> None:
         self._job = job
         steps = make_steps(job)
-        self._go_on(job, steps, partial(next, steps))
+        self._resume(job, steps, partial(next, steps))
 
-    def _go_on(self, job: _Job, steps: _Steps, resume: Callable[[], Callable[[], Any] | None]) -> None:
-        """Continue a job until it needs something from another thread, or ends."""
+    def _resume(self, job: _Job, steps: _Steps, resume: Callable[[], Callable[[], Any] | None]) -> None:
+        """Run a job until it finishes or has to wait for another thread."""
         try:
             work = resume()
         except StopIteration as end:
             self._job = None
-            # There may be something else to do.
+            # Another job may be due.
             self._check_at = -math.inf
             for future in job.futures:
                 future.set_result(end.value)
-        except _RefusedError as error:
+        except _RejectedError as error:
             self._job = None
             job.fail(error.__cause__ or error)
         except BaseException as error:
@@ -232,42 +228,42 @@ class Compactor:
                 raise
         else:
             if work is None:
-                self._host.take_view(lambda *view: self._go_on(job, steps, partial(steps.send, view)))
+                self._host.take_view(lambda *view: self._resume(job, steps, partial(steps.send, view)))
             else:
                 self._host.in_background(
                     work,
-                    lambda result: self._go_on(job, steps, partial(steps.send, result)),
-                    lambda error: self._go_on(job, steps, partial(steps.throw, error)),
+                    lambda result: self._resume(job, steps, partial(steps.send, result)),
+                    lambda error: self._resume(job, steps, partial(steps.throw, error)),
                 )
 
-    def _refuse(self, job: _Job, error: Exception, level: int = logging.WARNING) -> NoReturn:
-        """Give up a job. If nobody waits for it, log the reason, but not twice in a row."""
-        if not job.futures and str(error) != self._said:
-            self._said = str(error)
+    def _reject(self, job: _Job, error: Exception, level: int = logging.WARNING) -> NoReturn:
+        """Fail a job. If no future awaits it, log the reason, suppressing consecutive duplicates."""
+        if not job.futures and str(error) != self._last_logged:
+            self._last_logged = str(error)
             logger.log(level, "%s: %s", self._id, error)
-        raise _RefusedError from error
+        raise _RejectedError from error
 
-    def _reason_to_wait(self) -> str | None:
+    def _blocking_reason(self) -> str | None:
         """Return why the log cannot be compacted yet, or None if it can."""
-        # The members are asked even if no snapshot waits, so that the answer is known when it is needed.
+        # Probe the members even if no snapshot is deferred, so that the result is available when needed.
         self._engine.zmq_raft_members()
-        if self._has_none:
+        if self._is_unsupported:
             return "the state machine does not take snapshots"
-        return None if self._waiting is None else self._why_wait(self._waiting.index)
+        return None if self._deferred is None else self._deferral_reason(self._deferred.index)
 
-    def _why_wait(self, index: int) -> str | None:
-        """Return why a snapshot up to ``index`` must not replace the entries yet, or None if it may."""
+    def _deferral_reason(self, index: int) -> str | None:
+        """Return why compaction up to ``index`` must be deferred, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
-        if behind := self._consumers_before(index):
+        if behind := self._lagging_consumers(index):
             return f"{' and '.join(behind)} must read the entries up to {index} first"
-        if index > self._log.prune_index and (foreign := self._engine.zmq_raft_members()):
-            names = " and ".join(foreign)
+        if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
+            names = " and ".join(legacy)
             return f"the request ids up to entry {index} must be forgotten first, because {names} may run zmq-raft"
         return None
 
-    def _consumers_before(self, index: int) -> list[str]:
-        """Return the consumers that need entries up to ``index``, or none if the log has grown too large for that."""
+    def _lagging_consumers(self, index: int) -> list[str]:
+        """Return the consumers that need entries up to ``index``, or none if the retention limit is exceeded."""
         behind = [name for name, at in self._engine.raft.configuration.consumers if at < index]
         if behind and self._log.size_between(self._log.first_index, index) >= self._compact.consumer_bytes_max:
             return []
@@ -275,20 +271,20 @@ class Compactor:
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
-        if self._has_none or now < self._retry_at or applied <= log.snapshot.index:
+        if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
         if compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries:
             return True
         return compact.after_bytes is not None and log.size_between(log.first_index, applied) >= compact.after_bytes
 
-    # --- the steps ----------------------------------------------------------------------------------------------------
+    # --- steps --------------------------------------------------------------------------------------------------------
 
     def _find(self, job: _Job) -> _Steps:
-        """Look for a snapshot from before the restart that has not replaced its entries yet."""
+        """Look for a deferred snapshot from before the restart."""
         snapshot = yield self._log.find_snapshot
         self._searched = True
         if snapshot is not None and snapshot.index > self._log.snapshot.index:
-            self._waiting = snapshot
+            self._deferred = snapshot
         return self._log.snapshot.index
 
     def _prune(self, job: _Job, remove: Callable[[], None]) -> _Steps:
@@ -296,25 +292,25 @@ class Compactor:
         return self._log.snapshot.index
 
     def _compact_with_view(self, job: _Job) -> _Steps:
-        if self._waiting is not None and not job.force:
-            # If a new snapshot replaced it each time, none would ever be old enough.
-            return self._waiting.index
+        if self._deferred is not None and not job.force:
+            # If every request replaced the deferred snapshot, none would ever become old enough.
+            return self._deferred.index
         index, view = yield None
         if isinstance(view, BaseException):
             raise view
         if view is None:
-            self._has_none = True
+            self._is_unsupported = True
             reason = "the log cannot be compacted: the state machine does not implement snapshot()"
-            self._refuse(job, ConfigurationError(reason), logging.ERROR)
+            self._reject(job, ConfigurationError(reason), logging.ERROR)
         if index <= self._log.snapshot.index:
             return self._log.snapshot.index
         return (yield from self._write(job, index, view))
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
-        """Return the request ids up to ``index``. The peer takes turns in between, because there may be millions."""
+        """Return the request ids up to ``index``. There may be millions, so the copy spans several iterations."""
         requests, parts, last = self._log.request_index, [], -1
         while last < index:
-            first, last = last + 1, min(max(last, requests.prune_index(index)) + _IDS_AT_ONCE, index)
+            first, last = last + 1, min(max(last, requests.prune_index(index)) + _IDS_PER_ITERATION, index)
             parts.append(requests.packed(last, -1, first))
             yield lambda: None
         packed: bytes = yield lambda: b"".join(parts)
@@ -323,23 +319,23 @@ class Compactor:
     def _write(self, job: _Job, index: int, view: bytes | Iterable[bytes]) -> _Steps:
         context = yield from self._context_at(index)
         if index <= self._log.snapshot.index:
-            # Meanwhile, the leader has installed a later one.
+            # The leader installed a later snapshot in the meantime.
             return self._log.snapshot.index
         write = self._log.begin_snapshot(index, context)
-        snapshot = yield lambda: write(pieces_of(view, self._rest()))
-        self._waiting = snapshot
-        if job.force or (reason := self._why_wait(index)) is None:
-            return (yield from self._place(job, snapshot))
+        snapshot = yield lambda: write(rechunk(view, self._make_throttle()))
+        self._deferred = snapshot
+        if job.force or (reason := self._deferral_reason(index)) is None:
+            return (yield from self._replace_prefix(job, snapshot))
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
 
-    def _place(self, job: _Job, snapshot: SnapshotBase) -> _Steps:
-        """Put the snapshot in place of the entries."""
+    def _replace_prefix(self, job: _Job, snapshot: SnapshotBase) -> _Steps:
+        """Replace the log prefix with the snapshot."""
         try:
-            place = self._log.begin_compaction(snapshot)
+            commit = self._log.begin_compaction(snapshot)
         except ValueError as error:
-            self._waiting = None
-            self._refuse(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
+            self._deferred = None
+            self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
         for name, at in self._engine.raft.configuration.consumers:
             if at < snapshot.index:
                 logger.warning(
@@ -350,27 +346,24 @@ class Compactor:
                     name,
                 )
         job.is_critical = True
-        yield place
-        # Meanwhile, the leader may have installed a later snapshot.
+        yield commit
+        # The leader may have installed a later snapshot in the meantime.
         if snapshot.index > self._log.snapshot.index:
             self._base = configuration_at(snapshot.index, self._log, self._base)
             self._engine.compact(snapshot)
             logger.info("%s: compacted the log up to entry %d", self._id, snapshot.index)
             self._host.compacted(snapshot.index)
-        self._waiting = None
+        self._deferred = None
         index = self._log.snapshot.index
         if job.install:
-            yield self._remove_dropped
+            yield self._remove_external
         return index
 
-    def _rest(self) -> Callable[[], None]:
-        """Return a function for `pieces_of` that pauses, so that others can use the disk and the interpreter.
-
-        It raises ClosedError if the peer stops.
-        """
+    def _make_throttle(self) -> Callable[[], None]:
+        """Return a pause function for `rechunk` that yields the disk and the GIL, and aborts if the peer closes."""
         began, pause_max = time.monotonic(), self._engine.limits.snapshot_pause_max
 
-        def rest() -> None:
+        def throttle() -> None:
             nonlocal began
             worked = time.monotonic() - began
             pause = min(worked * _PAUSE_RATIO, pause_max) if worked >= _WORK_MIN else 0.0
@@ -379,78 +372,75 @@ class Compactor:
             if pause:
                 began = time.monotonic()
 
-        return rest
+        return throttle
 
     def _context_at(self, index: int) -> Generator[Callable[[], Any] | None, Any, SnapshotContext]:
         at, configuration = self._engine.raft.configurations.base
         if at == 0:
-            # A peer that has started without data learns the first members only when it is admitted.
+            # A peer that started without data learns the initial members only on admission.
             self._base = (configuration, 0)
         configuration, at = configuration_at(index, self._log, self._base)
         peers: PeersValue | None = configuration.to_value()
         if configuration is self._base[0] and not self._engine.raft.is_configuration_known:
-            # The last snapshot came without a configuration, so the next one must not claim to have one.
+            # The previous snapshot had no configuration, so this one must not claim to know it.
             peers, at = None, 0
         request_ids = yield from self._pack_requests(index)
-        # Ids that were forgotten meanwhile may be missing.
+        # Read this last, to account for ids that were evicted during the copy.
         forgotten_until = self._log.requests_forgotten_until
         return SnapshotContext(peers, at, request_ids, forgotten_until, is_zmqraft=not self._engine.zmq_raft_members())
 
-    # --- a snapshot from a file ---------------------------------------------------------------------------------------
+    # --- external snapshots -------------------------------------------------------------------------------------------
 
     def _install(self, job: _Job) -> _Steps:
         try:
-            found: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._dropped_path)
+            found: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._external_path)
             index, term, _ = found
             if (index, term) == (self._log.snapshot.index, self._log.snapshot.term):
-                # A crash has prevented its removal.
-                yield self._remove_dropped
+                # Already installed: a crash prevented the deletion of the file.
+                yield self._remove_external
                 return index
-            self._check_dropped(index, term, force=job.force)
+            self._check_external(index, term, force=job.force)
         except (FileNotFoundError, NotADirectoryError):
-            self._refuse(job, FileNotFoundError(f"there is no snapshot at {self._dropped_path}"), logging.DEBUG)
+            self._reject(job, FileNotFoundError(f"there is no snapshot at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
-            self._refuse(job, error, logging.DEBUG if isinstance(error, _NotYetError) else logging.WARNING)
-        return (yield from self._write(job, index, self._dropped_chunks(index)))
+            self._reject(job, error, logging.DEBUG if isinstance(error, _NotYetError) else logging.WARNING)
+        return (yield from self._write(job, index, self._external_chunks(index)))
 
-    def _dropped_chunks(self, index: int) -> Iterator[bytes]:
-        with contextlib.closing(SnapshotFile.open(self._dropped_path)) as dropped:
-            if dropped.index != index:
-                raise StorageError(f"{self._dropped_path} has changed in the meantime; trying again")
-            yield from dropped.chunks(_PIECE_SIZE)
+    def _external_chunks(self, index: int) -> Iterator[bytes]:
+        with contextlib.closing(SnapshotFile.open(self._external_path)) as external:
+            if external.index != index:
+                raise StorageError(f"{self._external_path} has changed in the meantime; trying again")
+            yield from external.chunks(_CHUNK_SIZE)
 
-    def _check_dropped(self, index: int, term: int, *, force: bool) -> None:
-        """Raise ValueError if the snapshot in the file cannot be installed, or _NotYetError if it must wait."""
-        log, where = self._log, f"{self._dropped_path} (index {index})"
+    def _check_external(self, index: int, term: int, *, force: bool) -> None:
+        """Raise ValueError if the external snapshot cannot be installed, or _NotYetError if it must be deferred."""
+        log, where = self._log, f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
             raise ValueError(f"{where} is not newer than the log's snapshot (index {log.snapshot.index})")
         if index > self._engine.last_applied:
             raise _NotYetError(f"{where} must wait until this peer has applied more than {self._engine.last_applied}")
         if (own_term := log.term_at(index)) != term:
             raise ValueError(f"{where} belongs to another log: its last entry has term {term}, here it has {own_term}")
-        if not force and (reason := self._why_wait(index)) is not None:
+        if not force and (reason := self._deferral_reason(index)) is not None:
             raise _NotYetError(f"{where} must wait: {reason}")
 
-    def _remove_dropped(self) -> None:
+    def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
-            self._dropped_path.unlink()
+            self._external_path.unlink()
 
 
-def pieces_of(view: bytes | Iterable[bytes], rest: Callable[[], None] = lambda: None) -> Iterator[bytes]:
-    """Split a state machine's snapshot into pieces that are large enough, and not too large, for one write.
-
-    ``view`` is one bytes object or chunks of any size. ``rest`` is called often in between.
-    """
+def rechunk(view: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda: None) -> Iterator[bytes]:
+    """Regroup a view into chunks of a suitable size for one write, calling ``throttle`` frequently."""
     buffer = bytearray()
     for chunk in [view] if isinstance(view, (bytes, bytearray, memoryview)) else view:
-        for start in range(0, len(chunk), _PIECE_SIZE):
-            part = chunk[start : start + _PIECE_SIZE] if len(chunk) > _PIECE_SIZE else chunk
-            if len(buffer) + len(part) > _PIECE_SIZE:
+        for start in range(0, len(chunk), _CHUNK_SIZE):
+            part = chunk[start : start + _CHUNK_SIZE] if len(chunk) > _CHUNK_SIZE else chunk
+            if len(buffer) + len(part) > _CHUNK_SIZE:
                 yield bytes(buffer)
                 buffer.clear()
-                rest()
+                throttle()
             buffer += part
-        rest()
+        throttle()
     if buffer:
         yield bytes(buffer)
 
@@ -458,10 +448,7 @@ def pieces_of(view: bytes | Iterable[bytes], rest: Callable[[], None] = lambda: 
 def configuration_at(
     index: int, log: LogBase, base: tuple[ClusterConfiguration, int]
 ) -> tuple[ClusterConfiguration, int]:
-    """Return the last configuration in the log at or below ``index``, and the index of its entry.
-
-    ``index`` must be committed. ``base`` is the configuration below the first entry of the log.
-    """
+    """Return the configuration and its index at a committed ``index``. ``base`` is the one that precedes the log."""
     for at in reversed(log.config_indexes()):
         if at <= index:
             return ClusterConfiguration.from_value(decode_json(log.read(at, at, 0).payload(0))), at

@@ -1,8 +1,8 @@
-"""Updates that are made through a peer in this process, and what its own state machine has returned for them.
+"""Updates submitted through a peer in this process, and the results from its state machine.
 
-An update goes over the network to the leader, like that of any client, even if this peer leads. Its result is what this
-peer's state machine returns when it applies the entry. If there are no such updates, applying entries costs nothing
-extra.
+An update goes to the leader over the network, like that of any client, even if this peer is the leader. Its result is
+the local state machine's return value for the entry. While no such update is pending, applying entries has no extra
+cost.
 """
 
 from __future__ import annotations
@@ -28,56 +28,59 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.server.config.settings import Settings
 
-__all__ = ["InternalClient", "LocalUpdates", "PrivateContext"]
-
 
 @dataclass(slots=True, eq=False)
 class _LocalUpdate:
-    """One update for which a caller in this process waits."""
+    """A pending update from a caller in this process."""
 
     request_id: bytes
     future: Future[Any] = field(default_factory=Future)
-    #: Whether it was applied here after the call, and what the state machine returned.
+    #: Whether the entry was applied locally after the call, and its result.
     is_applied: bool = False
     result: Any = None
 
 
 class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
-    """Its ``instance()`` is for a peer's own clients. The application may exhaust or terminate the global context."""
+    """A separate singleton context for internal clients. The application may exhaust or terminate the global one."""
 
     _instance = None
 
 
 class InternalClient(ZmqRaftClient):
-    """A client that its peer tells who leads and who the members are, because the peer knows that earlier."""
+    """A client inside a peer. The peer feeds it leader and membership changes, which it learns of earlier.
+
+    ``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`.
+    """
 
     def __init__(
         self, peers: Iterable[tuple[str, str]], local_urls: Mapping[str, str] | None = None, **options: Any
     ) -> None:
-        """``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`."""
         local_urls = dict(local_urls or {})
         super().__init__(dict(peers) | local_urls, context=PrivateContext.instance(), **options)
         self._session.local_urls = local_urls
 
-    def stay_with(self, cluster_id: str | None) -> None:
+    def pin_cluster(self, cluster_id: str | None) -> None:
         """Ignore peers of other clusters. Call this before the first request."""
         self._session.cluster_id = cluster_id
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """Remember the members, pairs of id and url, and turn to the leader if there is one. Raises ClosedError."""
+        """Update the members, as ``(id, url)`` pairs, and switch to the leader if there is one."""
         self._driver.call(partial(self._session.follow, leader_id, peers))
 
 
 class LocalUpdates:
-    """Thread-safe. Only the thread that applies entries calls `applied` and `restored`."""
+    """Tracks local updates and reads until they are applied.
+
+    Thread-safe, but only the applying thread may call `applied` and `restored`. ``cluster_id`` returns the id of the
+    peer's cluster, so that updates are never sent to another one.
+    """
 
     def __init__(
         self, settings: Settings, last_applied: int, cluster_id: Callable[[], str | None] = lambda: None
     ) -> None:
-        """``cluster_id`` returns the id of the peer's cluster. Updates do not go to other clusters."""
         self._settings = settings
         self._cluster_id = cluster_id
-        #: The index of the last entry that the state machine has applied. The peer's thread hears of it a little later.
+        #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
         self._client: InternalClient | None = None
@@ -86,8 +89,8 @@ class LocalUpdates:
         self._process_id = os.getpid()
         self._lock = threading.Lock()
         self._updates: dict[bytes, list[_LocalUpdate]] = {}
-        #: (index, tie breaker, the future that ends when the entries up to there are applied).
-        self._waiting: list[tuple[int, int, Future[int]]] = []
+        #: A heap of (index, tie breaker, future). Each future completes when its index is applied.
+        self._waiters: list[tuple[int, int, Future[int]]] = []
         self._sequence = itertools.count()
 
     def update(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[Any]:
@@ -99,7 +102,7 @@ class LocalUpdates:
         try:
             committing = client.submit_update(data, request_id=update.request_id, timeout=timeout)
         except BaseException:
-            self._forget(update)
+            self._discard(update)
             raise
         update.future.add_done_callback(lambda future: committing.cancel() if future.cancelled() else None)
         committing.add_done_callback(lambda future: self._committed(update, future))
@@ -111,7 +114,7 @@ class LocalUpdates:
         future: Future[int] = Future()
         with self._lock:
             self._check_open()
-            heapq.heappush(self._waiting, (index, next(self._sequence), future))
+            heapq.heappush(self._waiters, (index, next(self._sequence), future))
         self._wake()
         return future
 
@@ -124,9 +127,9 @@ class LocalUpdates:
         return future
 
     def cluster_changed(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
-        """Send the outstanding and all later requests to the leader, if there is one. Called in the peer's thread.
+        """Redirect in-flight and future requests to the leader, if there is one. Called in the peer's thread.
 
-        ``peer_urls`` are the urls of the current members by id. Those in the settings may all be gone.
+        ``peer_urls`` holds the current members, because the peers in the settings may all have been removed.
         """
         with self._lock:
             self._peer_urls = dict(peer_urls)
@@ -136,49 +139,48 @@ class LocalUpdates:
                 client.follow(leader_id, [*peer_urls.items()])
 
     def applied(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
-        """Note that the state machine has applied a batch. ``results`` is what it returned for each entry, or None."""
-        # The results come first, so that a thread that sees the new index finds them.
+        """Record an applied batch and the state machine's results, if any."""
+        # Store the results first, so that a thread that sees the new index also sees them.
         if self._updates:
             self._find_results(batch, results)
         self.last_applied = batch.last_index
-        # A new waiter is registered first and then looks at the last applied index. Here the order is the opposite, so
-        # that no waiter is missed.
-        if self._waiting:
+        # A new waiter registers first and then reads the index. The opposite order here prevents a lost wake-up.
+        if self._waiters:
             self._wake()
 
     def restored(self, index: int) -> None:
-        """Note that a snapshot has replaced entries that were not applied."""
+        """Record that a snapshot has replaced entries that were never applied."""
         self.last_applied = index
-        if self._waiting:
+        if self._waiters:
             self._wake()
 
     def close(self, reason: BaseException | None = None) -> None:
-        """End everything that waits with ClosedError. ``reason`` is the error that has stopped the peer, if any."""
+        """Fail all pending futures with ClosedError. ``reason`` is the error that stopped the peer, if any."""
         with self._lock:
             self._closed, self._reason = True, reason
             client, self._client = self._client, None
-            futures = [update.future for same in self._updates.values() for update in same]
-            futures += [future for _, _, future in self._waiting]
+            futures = [update.future for duplicates in self._updates.values() for update in duplicates]
+            futures += [future for _, _, future in self._waiters]
             self._updates.clear()
-            self._waiting.clear()
+            self._waiters.clear()
         if client is not None:
             client.close()
         for future in futures:
             _fail(future, self._closed_error())
 
     def known_peers(self) -> list[tuple[str, str]]:
-        """Return the id and url of each peer that a new client can ask who leads."""
+        """Return the ``(id, url)`` pairs that a new client should query for the leader, in order."""
         members = self._peer_urls
         urls = self._settings.link_urls(dict(self._settings.peer_urls)) | members
-        # This peer's own url comes first, because this peer knows who leads. Those that are only in the settings may
-        # have left long ago.
+        # This peer comes first, because it tracks the leader. Peers that appear only in the settings come last, because
+        # they may have been removed.
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
     def connect(self) -> InternalClient:
-        """Return a new client. The simulator replaces this."""
+        """Return a new client. The simulator overrides this."""
         settings = self._settings
         client = InternalClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
-        client.stay_with(self._cluster_id())
+        client.pin_cluster(self._cluster_id())
         return client
 
     def _open_client(self) -> InternalClient:
@@ -196,12 +198,12 @@ class LocalUpdates:
     def _closed_error(self) -> ClosedError:
         return ClosedError("the peer is closed" if self._reason is None else f"the peer has failed: {self._reason}")
 
-    def _forget(self, update: _LocalUpdate) -> None:
+    def _discard(self, update: _LocalUpdate) -> None:
         with self._lock:
-            same = self._updates.get(update.request_id, [])
-            if update in same:
-                same.remove(update)
-            if not same:
+            duplicates = self._updates.get(update.request_id, [])
+            if update in duplicates:
+                duplicates.remove(update)
+            if not duplicates:
                 self._updates.pop(update.request_id, None)
 
     # --- in the client's thread -------------------------------------------------------------------------------------
@@ -211,7 +213,7 @@ class LocalUpdates:
             index = committing.result()
             self.wait_applied(index).add_done_callback(lambda applied: self._finish(update, index, applied))
         except Exception as error:
-            self._forget(update)
+            self._discard(update)
             _fail(update.future, self._closed_error() if self._closed else error)
 
     def _confirmed(self, future: Future[int], reading: Future[int]) -> None:
@@ -220,7 +222,7 @@ class LocalUpdates:
         except Exception as error:
             _fail(future, self._closed_error() if self._closed else error)
 
-    # --- when something was applied, in any thread ------------------------------------------------------------------
+    # --- after entries are applied, in any thread -------------------------------------------------------------------
 
     def _find_results(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
         with self._lock:
@@ -232,30 +234,30 @@ class LocalUpdates:
     def _wake(self) -> None:
         due = []
         with self._lock:
-            while self._waiting and self._waiting[0][0] <= self.last_applied:
-                due.append(heapq.heappop(self._waiting)[2])
+            while self._waiters and self._waiters[0][0] <= self.last_applied:
+                due.append(heapq.heappop(self._waiters)[2])
         for future in due:
-            _settle(future, self.last_applied)
+            _resolve(future, self.last_applied)
 
     def _finish(self, update: _LocalUpdate, index: int, applied: Future[int]) -> None:
-        self._forget(update)
+        self._discard(update)
         if applied.exception() is not None:
             _copy(applied, update.future)
         elif update.is_applied:
-            _settle(update.future, update.result)
+            _resolve(update.future, update.result)
         else:
             _fail(update.future, ResultForgottenError(index))
 
 
 def _copy(source: Future[Any], future: Future[Any]) -> None:
-    """Give a future the outcome of another one, which has ended."""
+    """Copy the outcome of a completed future to another future."""
     if (error := source.exception()) is not None:
         _fail(future, error)
     else:
-        _settle(future, source.result())
+        _resolve(future, source.result())
 
 
-def _settle(future: Future[Any], result: Any) -> None:
+def _resolve(future: Future[Any], result: Any) -> None:
     if not future.done() and future.set_running_or_notify_cancel():
         future.set_result(result)
 

@@ -1,12 +1,10 @@
-"""Changes the data of a peer that is not running: compacts its log, skips entries, or gives it new members.
+"""Operations on the data of a stopped peer: compaction, skipping entries, and forcing a new membership.
 
-**New members** are the last resort if the majority of a cluster is lost. This is outside of Raft, whose safety depended
-on that majority:
+Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
 
-- Entries of the survivor that were never committed count as committed afterwards. Entries that only the others had are
-  lost.
-- The others must never come back with their data. The new configuration has a term far above those that they have seen,
-  so that none of their entries can seem to follow it.
+- The survivor's uncommitted entries become committed, and entries that only the other peers had are lost.
+- The other peers must never rejoin with their data. The new configuration has a term far above any that they have seen,
+  so that none of their entries can appear to follow it.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.server.runtime.builder import open_log, open_persistence
-from zmqraft.server.runtime.compaction import configuration_at, pieces_of
+from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import describe
@@ -42,7 +40,7 @@ from zmqraft.storage.log.snapshots import NEXT_SUFFIX
 
 _T = TypeVar("_T")
 
-#: How far the new term is above the last one that is known here. The others may have gone on without this peer.
+#: How far the new term exceeds the last local one. The other peers may have advanced without this one.
 _TERM_MARGIN = 1000
 
 
@@ -67,7 +65,7 @@ def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) ->
 
 @dataclass(frozen=True)
 class Compaction:
-    """The result: the current snapshot, whether it is new, and the files that are no longer needed."""
+    """The result of a compaction: the current snapshot, whether it is new, and the obsolete files."""
 
     index: int
     term: int
@@ -77,9 +75,13 @@ class Compaction:
 
 
 def load_state_machine(name: str, options: Mapping[str, Any]) -> StateMachineBase:
-    """Create an instance of ``module:Class`` or ``path/to/file.py:Class``, with ``options`` as keyword arguments.
+    """Instantiate ``module:Class`` or ``path/to/file.py:Class``, with ``options`` as keyword arguments.
 
-    Raises ConfigurationError if there is no such class, or if it is not a state machine.
+    Returns:
+        The state machine.
+
+    Raises:
+        ConfigurationError: The class cannot be loaded, is not a state machine, or rejects the options.
     """
     try:
         return load_class(name, StateMachineBase)(**options)  # type: ignore[type-abstract]
@@ -88,9 +90,13 @@ def load_state_machine(name: str, options: Mapping[str, Any]) -> StateMachineBas
 
 
 def load_class(name: str, base: type[_T]) -> type[_T]:
-    """Return the class ``module:Class`` or ``path/to/file.py:Class``.
+    """Import ``module:Class`` or ``path/to/file.py:Class``.
 
-    Raises ConfigurationError if there is none, or if it is not derived from ``base``.
+    Returns:
+        The class.
+
+    Raises:
+        ConfigurationError: The class cannot be loaded, or is not a subclass of ``base``.
     """
     module_name, _, class_name = name.rpartition(":")
     if not module_name or not class_name:
@@ -110,7 +116,7 @@ def _load_file(path: str) -> ModuleType:
     if spec is None or spec.loader is None:
         raise ImportError(f"{path} is not a Python file")
     module = importlib.util.module_from_spec(spec)
-    # As in an import, this comes before the module runs, because dataclasses in it look the module up.
+    # Register the module before executing it, as import does, because dataclasses look it up.
     sys.modules[spec.name] = module
     spec.loader.exec_module(module)
     return module
@@ -124,13 +130,23 @@ def compact_offline(
     force: bool = False,
     prune: bool = False,
 ) -> Compaction:
-    """Compact the log up to the last entry that is known to be committed.
+    """Compact the log of a stopped peer.
 
-    The caller may name a committed ``index`` instead. Without ``force``, the log is compacted only up to the prune
-    index. With ``prune``, files that are no longer needed are deleted.
+    Args:
+        settings: The settings of the peer.
+        make_machine: Creates the state machine.
+        index: A committed index to compact up to. Defaults to the last one known to be committed.
+        force: Compact beyond the prune index.
+        prune: Delete obsolete files.
 
-    Raises ConfigurationError if the data directory is in use or has no log, if no entry is known to be committed, or if
-    the state machine does not support this. Raises CorruptionError or StorageError if the data cannot be used.
+    Returns:
+        The resulting snapshot and the obsolete files.
+
+    Raises:
+        ConfigurationError: The data directory is in use or has no log, no entry is known to be committed, or the state
+            machine does not support snapshots.
+        CorruptionError: The data is corrupt.
+        StorageError: The data cannot be read or written.
     """
     _check_log(settings.data)
     with contextlib.ExitStack() as stack:
@@ -153,10 +169,8 @@ def compact_offline(
 
 
 def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase) -> int:
-    """Return the last entry that is known to be committed, since only such entries may go into a snapshot.
-
-    The state machine knows what it has applied, and a peer that is alone in its cluster has committed its whole log.
-    """
+    """Return the last index known to be committed, because a snapshot must not cover uncommitted entries."""
+    # Applied entries are committed, and so is the whole log of a single-member cluster.
     known = max(log.snapshot.index, machine.last_applied, min(_stored_last_applied(settings.data), log.last_index))
     with contextlib.closing(open_persistence(settings)) as persistence:
         members = recover_configurations(settings, log, persistence).current.urls
@@ -165,7 +179,7 @@ def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase)
     if known == log.snapshot.index and log.last_index > known:
         raise ConfigurationError(
             f"it is not known which of the entries {log.first_index} to {log.last_index} are committed; name an index "
-            "that the cluster has applied (see zmqraft info)"
+            "that the cluster has applied (see zmqraft status)"
         )
     return known
 
@@ -186,7 +200,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     context = SnapshotContext(
         members.to_value(), members_index, log.packed_requests(index), log.requests_forgotten_until
     )
-    snapshot = log.begin_snapshot(index, context)(pieces_of(view))
+    snapshot = log.begin_snapshot(index, context)(rechunk(view))
     log.sync()
     log.begin_compaction(snapshot)()
     log.compact(snapshot)
@@ -196,15 +210,21 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
 
 
 def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
-    """Let the state machine skip the entries at these indexes, and return the entries.
+    """Mark entries to be skipped by the state machine.
 
-    Raises ConfigurationError, and changes nothing, if the data directory is in use or has no log, or if an entry cannot
-    be skipped. Raises CorruptionError or StorageError if the data cannot be read or written.
+    Returns:
+        The entries at ``indexes``.
+
+    Raises:
+        ConfigurationError: The data directory is in use or has no log, or an entry cannot be skipped. Nothing was
+            changed.
+        CorruptionError: The data is corrupt.
+        StorageError: The data cannot be read or written.
     """
     _check_log(data)
     with lock_directory(data.directory):
         skipped = SkippedEntries.load(data.directory)
-        # Use a shadow, so that nothing in the log changes, not even what a start would repair.
+        # The overlay keeps the log unmodified, even by the crash recovery that opening it performs.
         log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=OverlayFileSystem(OS_FILE_SYSTEM))
         with contextlib.closing(log):
             entries = [_find_entry(log, index) for index in indexes]
@@ -230,44 +250,47 @@ def _find_entry(log: FileLog, index: int) -> LogEntry:
     return entry
 
 
-# --- new members ----------------------------------------------------------------------------------------------------
+# --- forced membership ----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class RecoveryPlan:
-    """What would change, and what the operator has to know before agreeing."""
+    """The changes that a recovery would make, for the operator to confirm."""
 
     peer_id: str
-    #: The current configuration, which may be a joint one, and the new one.
+    #: The current configuration, which may be joint, and the new one.
     before: ClusterConfiguration
     after: ClusterConfiguration
     #: The index of the entry with the current configuration.
     before_index: int
     last_index: int
     last_term: int
-    #: Entries up to here are known to be committed. Nobody here knows about the later ones.
+    #: Entries up to this index are known to be committed. The status of later ones is unknown.
     committed: int
     #: The term of the new configuration.
     term: int
     #: The paths of the files that change.
     files: tuple[str, ...] = ()
-    #: The paths of snapshots that refuse request ids up to a time in the future. They are reset to the present.
+    #: The paths of snapshots that reject request ids up to a future time, which is reset to the present.
     future_snapshots: tuple[str, ...] = ()
 
     @property
     def is_new(self) -> bool:
-        """Whether there is anything to do."""
+        """Whether the plan changes anything."""
         return self.before.is_joint or self.before.urls != self.after.urls or bool(self.future_snapshots)
 
 
 @dataclass(frozen=True)
 class Recovery:
-    """What was done: the index of the current configuration's entry, the last term of the log, whether the entry is
-    new, and the copies that were kept, as (file, copy)."""
+    """The result of a recovery."""
 
+    #: The index of the entry with the resulting configuration.
     index: int
+    #: The last term of the log.
     term: int
+    #: Whether the entry was appended by this recovery.
     is_new: bool
+    #: The backups, as ``(original, copy)`` paths.
     copies: tuple[tuple[str, str], ...]
 
 
@@ -278,31 +301,39 @@ def recover_offline(
     *,
     fs: FileSystem = OS_FILE_SYSTEM,
 ) -> Recovery | None:
-    """Make ``peers`` the members in the log of a peer, if ``confirm`` agrees to the plan.
+    """Force a new membership into the log of a stopped peer. Every file is backed up before it is modified.
 
-    ``peers`` are pairs of id and url, by default only this peer. If there is nothing to change, ``confirm`` is not
-    called. If it disagrees, nothing changes, and the result is None. Every file is copied before it changes.
+    Args:
+        settings: The settings of the peer.
+        peers: The new members as ``(id, url)`` pairs, or None for only this peer.
+        confirm: Approves the plan. Not called if there is nothing to change.
+        fs: The file system.
 
-    Raises ConfigurationError if the data directory is in use or has no log, or if the list of peers makes no sense.
-    Raises CorruptionError or StorageError if the data cannot be used or written.
+    Returns:
+        The result, or None if ``confirm`` declined and nothing was changed.
+
+    Raises:
+        ConfigurationError: The data directory is in use or has no log, or ``peers`` is invalid.
+        CorruptionError: The data is corrupt.
+        StorageError: The data cannot be read or written.
     """
     if fs.kind(str(settings.data.raft_path)) != "file":
         raise ConfigurationError(f"there is no data of peer {settings.id!r}: {settings.data.raft_path} is missing")
     _check_log(settings.data, fs)
     with lock_directory(settings.data.directory, fs=fs):
-        plan = _examine(settings, peers, fs)
+        plan = _plan_recovery(settings, peers, fs)
         if not plan.is_new:
             return Recovery(plan.before_index, plan.last_term, False, ())
-        return _carry_out(settings, plan, fs) if confirm(plan) else None
+        return _execute_recovery(settings, plan, fs) if confirm(plan) else None
 
 
-def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: FileSystem) -> RecoveryPlan:
-    """Open everything as at a start, but without changing it."""
-    shadow = OverlayFileSystem(fs)
+def _plan_recovery(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: FileSystem) -> RecoveryPlan:
+    """Return the plan, opening the data as at startup but on an overlay, so that nothing is modified."""
+    overlay = OverlayFileSystem(fs)
     try:
         with (
-            contextlib.closing(open_persistence(settings, fs=shadow)) as state,
-            contextlib.closing(open_log(settings, fs=shadow, allocation_size=0)) as log,
+            contextlib.closing(open_persistence(settings, fs=overlay)) as state,
+            contextlib.closing(open_log(settings, fs=overlay, allocation_size=0)) as log,
         ):
             if log.last_index == 0:
                 raise ConfigurationError(f"the log at {log.path} is empty, so there is nothing to recover")
@@ -314,7 +345,7 @@ def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: Fi
                 before_index=history.current_index,
                 last_index=log.last_index,
                 last_term=log.last_term,
-                committed=min(max(_stored_last_applied(settings.data, shadow), log.snapshot.index), log.last_index),
+                committed=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
                 term=max(state.current_term, log.last_term) + _TERM_MARGIN,
                 future_snapshots=_future_snapshots(settings.data, fs),
             )
@@ -325,15 +356,15 @@ def _examine(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: Fi
                 "it (without a majority, it can do no harm), stop it, and try again"
             ) from error
         raise
-    changed = [path for path in shadow.changed if fs.kind(path) == "file"]
+    changed = [path for path in overlay.changed if fs.kind(path) == "file"]
     return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.future_snapshots])))
 
 
 def _future_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
-    """Return the paths of the snapshots that would refuse new request ids, because clocks were ahead."""
+    """Return the paths of the snapshots that would reject new request ids because a clock was ahead."""
     found = []
     for path in (str(data.snapshot_path), f"{data.snapshot_path}{NEXT_SUFFIX}"):
-        # Opening the log has checked the current snapshot, and a peer discards a pending one that is damaged.
+        # Opening the log has verified the current snapshot, and the peer discards a corrupt pending one.
         with (
             contextlib.suppress(FileNotFoundError, CorruptionError),
             contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
@@ -349,7 +380,7 @@ def _new_configuration(
     configured = settings.own_address
     own_url = before.urls.get(settings.id) if configured is None else configured.url
     if peers is None:
-        # Prefer a url from the configuration, because nobody may be able to connect to the one that is bound.
+        # Prefer a configured URL, because the bind address may not be reachable.
         return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
     try:
         after = ClusterConfiguration.from_value(list(peers))
@@ -368,12 +399,9 @@ def _new_configuration(
     return after
 
 
-def _carry_out(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recovery:
-    """Write the new configuration to the log, and then to the state file.
-
-    After a crash in between, the next start adapts the state file to the log.
-    """
-    copies = tuple((path, _keep_copy(settings, path, fs)) for path in plan.files)
+def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recovery:
+    """Append the new configuration to the log, and then store it in the state file."""
+    copies = tuple((path, _back_up(settings, path, fs)) for path in plan.files)
     for path in plan.future_snapshots:
         with contextlib.closing(SnapshotFile.open(path, fs=fs)) as old:
             context = replace(old.context, requests_forgotten_until=int(fs.now_seconds()) - 1)
@@ -383,19 +411,20 @@ def _carry_out(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recove
         contextlib.closing(open_persistence(settings, fs=fs)) as state,
         contextlib.closing(open_log(settings, fs=fs)) as log,
     ):
+        # After a crash between the two writes, the next start updates the state file from the log.
         index = log.last_index + 1
         entry = LogEntry(index, plan.term, EntryType.CONFIG, request_id, encode_json(peers))
         log.append(EntryBatch.from_entries([entry]))
         log.sync()
         state.update_peers(peers, request_id, index)
-        # This peer has written an entry of this term by itself, so no other peer may get its vote for the term.
+        # This peer has written an entry in this term, so it must not vote for another peer in the same term.
         state.update_vote(plan.term, settings.id)
         state.update_admission(replace(AdmissionRecord.decode(state.admission), is_admitted=True).encode())
     return Recovery(index, plan.term, True, copies)
 
 
-def _keep_copy(settings: Settings, path: str, fs: FileSystem) -> str:
-    """Copy a file before it changes. Copies of the log's files go next to its directory, where nothing else belongs."""
+def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
+    """Back up a file. Backups of log files go beside the log directory, which must contain nothing else."""
     folder, log_path = PurePath(path).parent, settings.data.log_path
     try:
         return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))

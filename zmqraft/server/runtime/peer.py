@@ -647,6 +647,10 @@ class _PeerThread:
         """Respond to a status request, or pass a message to the state machine.
 
         Unexpected exceptions do not stop the peer, because any client with the secret could trigger them.
+
+        Raises:
+            RemoteProtocolError: The message must be dropped.
+            ZmqRaftError: The state machine raised it, to stop the peer.
         """
         if message_type == PEER_STATUS:
             try:

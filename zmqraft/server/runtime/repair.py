@@ -1,11 +1,12 @@
-"""Mends a log with damaged entries before its peer takes part: fetches the entries from the other peers.
+"""Repairs corrupt log entries at startup, by fetching them from the other peers.
 
-The peer may have acknowledged a damaged entry. So it does not vote, lead or acknowledge anything until it knows what
-was committed at that index. It learns that from the leader, which has it from a majority, with RequestEntries
-(docs/protocol.md, "RequestEntries"); leaders of zmq-raft answer too.
+The peer may have acknowledged a corrupt entry, so it must not vote, lead or acknowledge anything until it has learned
+what was committed at that index. It fetches the entries from the leader with RequestEntries (docs/protocol.md,
+"RequestEntries"), which zmq-raft leaders also support.
 
-If that is the damaged entry, it is put back. If it is another one, the damaged entry was never committed, and the log
-is cut there (`zmqraft.storage.recovery.repair`). If the leader has compacted the entries, its snapshot replaces them.
+If the committed entry matches the corrupt one, it is rewritten. If it differs, the corrupt entry was never committed,
+and the log is truncated there (`zmqraft.storage.recovery.repair`). If the leader has compacted the entries, its
+snapshot replaces them.
 """
 
 from __future__ import annotations
@@ -14,11 +15,10 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from zmqraft.api import LogBase, PersistenceBase, SnapshotContext
-from zmqraft.api.persistence import PeersValue
+from zmqraft.api import LogBase, PeersValue, PersistenceBase, SnapshotContext
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.configuration import ClusterConfiguration
@@ -34,11 +34,11 @@ from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries
 
 logger = logging.getLogger(__name__)
 
-#: How long to wait if the leader has not applied the entries yet, in seconds.
-_PAUSE: Final = 0.2
-#: How often to check whether the repair should stop, and how often to log that the log is still damaged, in seconds.
+#: Seconds between attempts while the leader has not applied the entries.
+_RETRY_DELAY: Final = 0.2
+#: Seconds between checks for cancellation, and between progress messages.
 _CHECK_INTERVAL: Final = 0.1
-_REMIND: Final = 10.0
+_LOG_INTERVAL: Final = 10.0
 
 
 def open_repaired(
@@ -47,13 +47,19 @@ def open_repaired(
     state: PersistenceBase,
     stopped: Callable[[], bool],
 ) -> LogBase:
-    """Open a log. If entries are damaged, fetch them from the other peers in ``state``, and put them back.
+    """Open a log, repairing corrupt entries from the other members in ``state``.
 
-    That takes until the other peers have a leader and have committed these entries, or until ``stopped`` returns true.
+    A repair blocks until the other peers have a leader that has committed those entries. Errors from ``open_log``
+    propagate.
 
-    Raises whatever ``open_log`` raises. Raises CorruptionError if there is no other peer, if anything but entries with
-    checksums is damaged, or if the entries cannot be fetched. Raises StorageError if the disk fails, and ClosedError if
-    stopped.
+    Returns:
+        The open log.
+
+    Raises:
+        CorruptionError: There is no other peer, the corruption is not confined to checksummed entries, or the entries
+            cannot be fetched.
+        StorageError: A disk operation failed.
+        ClosedError: ``stopped`` returned True.
     """
     configuration = settings.peer_urls if state.peers is None else state.peers
     urls = settings.link_urls(ClusterConfiguration.from_value(configuration).urls)
@@ -72,44 +78,36 @@ def open_repaired(
                 raise StorageError(f"cannot repair {error.path}: {describe(problem)}") from problem
 
 
+@dataclass
 class _Repair:
-    """Repairs one run of damaged entries that keeps the log from opening."""
+    """Repairs one contiguous range of corrupt entries."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        state: PersistenceBase,
-        urls: Mapping[str, str],
-        damage: CorruptEntries,
-        error: CorruptionError,
-    ) -> None:
-        self._settings = settings
-        self._state = state
-        self._urls = urls
-        self._damage = damage
-        self._error = error
-        # Writes the snapshot that arrives instead of the entries.
-        self._writer: SnapshotWriter | None = None
-        self._next_index = damage.first
+    _settings: Settings
+    _state: PersistenceBase
+    _urls: Mapping[str, str]
+    _damage: CorruptEntries
+    _error: CorruptionError
+    # Set if the leader sends a snapshot instead of the entries.
+    _writer: SnapshotWriter | None = None
 
     def run(self, stopped: Callable[[], bool]) -> None:
-        """Fetch the entries and put them back. Raises ClosedError as soon as ``stopped`` returns true."""
-        settings = self._settings
+        """Fetch and rewrite the entries. Raises ClosedError as soon as ``stopped`` returns True."""
+        settings, self._next_index = self._settings, self._damage.first
         frame_size_max = max(ClientOptions.frame_size_max, settings.max_log_entry_data_size + ENTRY_HEADER_SIZE)
-        remind_at = 0.0
+        log_at = 0.0
         with (
             InternalClient(
                 list(self._urls.items()), secret=settings.secret, keys=settings.keys, frame_size_max=frame_size_max
             ) as client,
             ThreadPoolExecutor(1, "zmqraft-repair") as executor,
         ):
-            # The entries of another cluster would look like proof that ours were never committed.
-            client.stay_with(self._state.cluster_id)
-            # This thread must not wait for long: it may be the one that handles signals.
+            # Entries from another cluster would look like proof that the local ones were never committed.
+            client.pin_cluster(self._state.cluster_id)
+            # This may be the main thread, which must stay responsive to signals.
             fetching = executor.submit(self._fetch_all, client)
             while True:
-                if time.monotonic() >= remind_at:
-                    remind_at = time.monotonic() + _REMIND
+                if time.monotonic() >= log_at:
+                    log_at = time.monotonic() + _LOG_INTERVAL
                     logger.error(
                         "%s: fetching entries %d to %d from the other peers; it neither votes nor leads until they are "
                         "restored",
@@ -129,7 +127,7 @@ class _Repair:
     def _fetch_all(self, client: InternalClient) -> None:
         try:
             while not self._try_fetch(client):
-                time.sleep(_PAUSE)
+                time.sleep(_RETRY_DELAY)
         finally:
             if self._writer is not None:
                 self._writer.abort()
@@ -142,9 +140,9 @@ class _Repair:
             return False
 
     def _fetch(self, client: InternalClient) -> bool:
-        """Fetch what the leader has applied. Return whether the log is repaired."""
+        """Fetch the entries that the leader has applied. Return whether the repair is complete."""
         peer_id, damage = self._settings.id, self._damage
-        # The configuration comes first, because a snapshot must not replace the log without its configuration.
+        # Fetch the configuration first, because a snapshot must not replace the log without one.
         configuration = client.request(Protocols.REQUEST_CONFIGURATION, True)[4:]
         count = damage.last - self._next_index + 1
         with client.request_entries(self._next_index - 1, count=count) as entries:
@@ -158,7 +156,7 @@ class _Repair:
                         logger.warning("%s: replaced the entries with the snapshot up to %d", peer_id, item.index)
                         return True
                 elif not repair_entries(damage.path, item):
-                    # The damaged entries were never committed, and the log ends before them now.
+                    # The corrupt entries were never committed, and have been truncated.
                     return True
                 else:
                     self._next_index = item.last_index + 1
@@ -167,10 +165,22 @@ class _Repair:
         logger.warning("%s: restored entries %d to %d of %s", peer_id, damage.first, damage.last, damage.path)
         return True
 
-    def _begin_snapshot(self, client: InternalClient, chunk: SnapshotChunk, answer: tuple[Any, ...]) -> SnapshotWriter:
-        """Begin to write a snapshot. ``answer`` has a configuration, its index and the commit index of the leader.
+    def _begin_snapshot(
+        self, client: InternalClient, chunk: SnapshotChunk, response: tuple[Any, ...]
+    ) -> SnapshotWriter:
+        """Start writing the leader's snapshot.
 
-        Raises OutOfOrderError if the leader has a newer snapshot by now.
+        Args:
+            client: A client for the leader.
+            chunk: The first chunk.
+            response: The leader's configuration, its index, and the commit index.
+
+        Returns:
+            The writer for the chunks.
+
+        Raises:
+            CorruptionError: The snapshot is not newer than the local one.
+            OutOfOrderError: The leader has taken a newer snapshot in the meantime.
         """
         if self._writer is not None:
             self._writer.abort()
@@ -188,8 +198,8 @@ class _Repair:
             self._settings.id,
             chunk.index,
         )
-        peers, peers_index, commit_index = answer
-        # Peers of zmq-raft do not say this.
+        peers, peers_index, commit_index = response
+        # zmq-raft peers do not send the commit index.
         is_known = commit_index is not None and peers_index <= chunk.index <= commit_index
         configuration = (peers_index, peers) if is_known else None
         requests = None
@@ -212,17 +222,20 @@ def begin_snapshot(
     *,
     fs: FileSystem = OS_FILE_SYSTEM,
 ) -> SnapshotWriter:
-    """Begin to replace the snapshot of a log that does not open with that of the leader.
+    """Start replacing the snapshot of a corrupt log with the leader's snapshot.
 
-    ``configuration`` is the one at the snapshot's index, with the index of its entry, and ``requests`` is the result of
-    `requests_up_to` there, if the leader has sent them. Without the request ids, repeated updates are recognized only
-    if the clock of this machine is right.
+    ``configuration`` is ``(index, peers)`` at the snapshot's index, and ``requests`` is
+    ``(forgotten_until, packed ids)``, if the leader sent them. Without the request ids, deduplication depends on this
+    machine's clock being correct.
+
+    Returns:
+        The writer for the snapshot's data.
     """
     context = SnapshotContext.unknown(int(fs.now_seconds()))
     if requests is not None:
         context = SnapshotContext(requests_forgotten_until=requests[0], request_ids=requests[1])
     peers_index, peers = configuration or (state.peers_index or 0, state.peers)
-    # If the log has the same entry there, and no configuration after it, the one in the state file is right.
+    # The configuration in the state file is valid if it is not newer than the snapshot and the log matches there.
     is_known = configuration is not None or (
         peers is not None and peers_index <= index and term_on_disk(data.log_path, index, fs=fs) == term
     )

@@ -1,8 +1,8 @@
-"""Handles a log entry on which the state machine fails: names it, and lets the state machine skip it.
+"""Identifies log entries that crash the state machine, and lets the operator skip them.
 
-Every peer applies the same entries, so one entry can stop the whole cluster, again at each start. `zmqraft skip` then
-writes the index of the entry into the file ``skipped.json`` of every data directory. The entry stays in the log, and
-its request id stays known. Only the state machine gets an empty entry instead.
+Every peer applies the same entries, so one poison entry can stop the whole cluster at every start.
+``zmqraft data skip`` records its index in ``skipped.json`` in each data directory. The entry stays in the log and its
+request id is still deduplicated, but the state machine receives an empty entry instead.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ class SkippedEntries:
     """The content of the file ``skipped.json``."""
 
     path: Path
-    #: The term of each entry to skip, by its index. An entry of another term at that index is another entry.
+    #: The term of each skipped entry, by index. An entry with a different term at that index is not skipped.
     terms: dict[int, int] = field(default_factory=dict)
-    #: The first and last index of the batch on which the state machine has failed, until it has applied them. It gets
-    #: these entries one at a time, so that the next failure tells which one it is.
+    #: The first and last index of the batch that failed, until it has been applied. Its entries are applied one at a
+    #: time, so that the next failure identifies the entry.
     suspects: tuple[int, int] = (0, 0)
 
     @classmethod
     def load(cls, directory: Path) -> SkippedEntries:
-        """Read the file in a data directory, if there is one. Raises CorruptionError, StorageError."""
+        """Return the contents of the file in a data directory, if any. Raises CorruptionError or StorageError."""
         path = directory / "skipped.json"
         try:
             content = json.loads(path.read_bytes())
@@ -56,7 +56,7 @@ class SkippedEntries:
             ) from error
 
     def store(self) -> None:
-        """Replace the file. When this returns, it is durable. Raises StorageError."""
+        """Replace the file atomically and durably, or raise StorageError."""
         content = json.dumps({"skipped": sorted(self.terms.items()), "suspects": self.suspects}).encode()
         temporary = f"{self.path}{TEMPORARY_SUFFIX}"
         try:
@@ -72,29 +72,28 @@ class SkippedEntries:
 
 
 class GuardedStateMachine(StateMachineBase):
-    """Passes entries to another state machine, except those to skip, and names the entry on which it fails."""
+    """Wraps a state machine, masking skipped entries and identifying the entry that causes a failure.
+
+    ``directory`` is the peer's data directory.
+    """
 
     def __init__(self, machine: StateMachineBase, directory: Path) -> None:
-        """``directory`` is the peer's data directory. Raises CorruptionError or StorageError if its list is damaged."""
         self._machine = machine
         self._directory = directory
         self._skipped = SkippedEntries.load(directory)
 
     @property
     def last_applied(self) -> int:
-        """The last applied index of the other state machine."""
         return self._machine.last_applied
 
     def snapshot(self) -> bytes | Iterable[bytes] | None:
-        """Take a snapshot of the other state machine."""
         return self._machine.snapshot()
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Restore the other state machine."""
         self._machine.restore(snapshot)
 
     def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply the entries. Raises PeerFailedError if the other state machine fails, unless it raises StorageError."""
+        """Apply the entries. Exceptions other than StorageError are wrapped in PeerFailedError."""
         entries = self._without_skipped(entries)
         first, last = self._skipped.suspects
         if entries.last_index < first or last < entries.first_index:
@@ -108,7 +107,7 @@ class GuardedStateMachine(StateMachineBase):
         return results
 
     def status(self) -> Mapping[str, Any]:
-        """Return the status of the other state machine, and which entries it skips."""
+        """Return the status of the wrapped state machine, with the indexes of the skipped entries."""
         return {"skippedEntries": sorted(self._skipped.terms), **self._machine.status()}
 
     def _suspect(self, first: int, last: int) -> None:
@@ -148,7 +147,7 @@ class GuardedStateMachine(StateMachineBase):
         text = f"{failure}. If this happens at every start, correct the state machine"
         if not entry.is_state:
             return f"{text}: it gets entries of all types, and entries of this type cannot be skipped"
-        command = f"zmqraft skip {shlex.quote(str(self._directory))} {entry.index}"
+        command = f"zmqraft data skip {shlex.quote(str(self._directory))} {entry.index}"
         return (
             f"{text}, or skip the entry on all peers: stop them, run `{command}` and the same for the data directory "
             "of each other peer, and start them again"
@@ -156,6 +155,6 @@ class GuardedStateMachine(StateMachineBase):
 
 
 def describe_entry(entry: LogEntry) -> str:
-    """Return a text with the index, type, request id and size of an entry."""
+    """Describe an entry by its index, type, request id and size."""
     request_id = request_id_to_base64(entry.request_id)
     return f"entry {entry.index} (type {entry.type.name}, request id {request_id}, {len(entry.data)} bytes)"

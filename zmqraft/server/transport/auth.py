@@ -243,7 +243,7 @@ class ZapAuthenticator:
         self._problem = problem
 
     def _is_flood(self, now: float) -> bool:
-        """Count a rejection, and return whether the rate limit is exceeded.
+        """Return whether a new rejection exceeds the rate limit, and count it.
 
         libzmq holds the connection until the ZAP response arrives, so delaying it throttles a client that tries many
         keys, without affecting others.

@@ -63,19 +63,19 @@ def bind(
             listener.bind(each)
         except zmq.ZMQError as error:
             if error.errno not in _NOT_LOCAL:
-                raise _bind_error(url, error) from error
+                raise ConfigurationError(_explain(url, error)) from error
             errors.append(error)
         else:
             yield each
     if len(errors) == len(urls):
         if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
-            raise _bind_error(url, errors[0]) from errors[0]
+            raise ConfigurationError(_explain(url, errors[0])) from errors[0]
         yield from bind(listener, fallback, others, is_closing)
 
 
-def _bind_error(url: str, error: zmq.ZMQError) -> ConfigurationError:
+def _explain(url: str, error: zmq.ZMQError) -> str:
     number = error.errno or 0
-    return ConfigurationError(f"cannot bind {url}: {_BIND_ERRORS.get(number, zmq.strerror(number))}")
+    return f"cannot bind {url}: {_BIND_ERRORS.get(number, zmq.strerror(number))}"
 
 
 def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
