@@ -1,7 +1,6 @@
-"""Measures zmqraft: ``python -m bench`` for whole clusters, ``pytest bench/bench_*.py`` for single modules.
+"""Benchmarks: ``python -m bench`` for clusters, ``pytest bench/bench_speedups.py`` for the compiled modules.
 
-Run it from a checkout or the source archive, with the extra ``test`` installed. The load generator for clusters uses
-only the network protocol and no code of zmqraft, so that all systems are measured in the same way.
+Run them from a checkout or the source archive, with the ``test`` extra installed.
 """
 
 from __future__ import annotations
@@ -9,9 +8,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-_CHECKOUT = Path(__file__).resolve().parents[1]
-if not any((_CHECKOUT / "_speedups").glob("*.so")):
-    # ``python -m bench`` looks for zmqraft in the checkout first, where it would find the pure Python build.
-    sys.path.sort(key=lambda entry: Path(entry).resolve() == _CHECKOUT)
+CHECKOUT = Path(__file__).resolve().parents[1]
+
+if not any((CHECKOUT / "_speedups").glob("*.so")):
+    # Prefer the installed package: the checkout comes first on the path, but has no compiled modules.
+    sys.path.sort(key=lambda entry: Path(entry).resolve() == CHECKOUT)
 # The benchmarks share code with the tests.
-sys.path.insert(0, str(_CHECKOUT / "tests"))
+sys.path.insert(0, str(CHECKOUT / "tests"))

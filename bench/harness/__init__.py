@@ -1,0 +1,1 @@
+"""Shared infrastructure: processes, clusters, the load generator, options and reports."""

@@ -1,0 +1,39 @@
+"""Describes the machine, so that results can be interpreted."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+from pathlib import Path
+
+import zmq
+
+import zmqraft
+from zmqraft._accel import EXTENSIONS
+
+BUILD = "compiled" if EXTENSIONS else "pure Python"
+
+
+def describe(directory: Path, rounds: int) -> str:
+    """Return a Markdown paragraph about the test environment. Call it before the benchmark raises the load average."""
+    model = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    cpu = model[1].strip() if model else platform.machine()
+    return (
+        f"Medians of {rounds} rounds on {len(os.sched_getaffinity(0))} cores ({cpu}), "
+        f"Linux {platform.release()}, {file_system(directory)},\n"
+        f"{platform.python_implementation()} {platform.python_version()}, libzmq {zmq.zmq_version()} "
+        f"and zmqraft {zmqraft.__version__} ({BUILD}). Initial load average: {os.getloadavg()[0]:.2f}."
+    )
+
+
+def file_system(directory: Path) -> str:
+    """Return the type of the file system that contains an absolute path."""
+    depth, kind = -1, "unknown"
+    for line in Path("/proc/self/mounts").read_text().splitlines():
+        _, escaped, mounted, *_ = line.split()
+        point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), escaped))
+        # A later mount on the same point hides the earlier one.
+        if directory.is_relative_to(point) and len(point.parts) >= depth:
+            depth, kind = len(point.parts), mounted
+    return kind

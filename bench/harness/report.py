@@ -1,0 +1,60 @@
+"""Output: progress messages, Markdown tables and SVG charts."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from statistics import median
+
+from bench import CHECKOUT
+from bench.harness.processes import BenchError
+
+DOCS = CHECKOUT / "docs"
+#: A colorblind-safe palette.
+COLORS = ("#0072b2", "#d55e00", "#009e73")
+
+
+def progress(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+def spread(values: Sequence[float], digits: int = 2) -> str:
+    """Format the median and the range of values."""
+    return f"{median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+
+
+def markdown_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a padded Markdown table. The first column is left-aligned, and the others are right-aligned."""
+    lines = [header, *rows]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+
+    def line(cells: Sequence[str]) -> str:
+        padded = [cells[0].ljust(widths[0]), *map(str.rjust, cells[1:], widths[1:])]
+        return f"| {' | '.join(padded)} |"
+
+    rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
+    return "\n".join(map(line, [header, rule, *lines[1:]]))
+
+
+def replace_table(page: Path, new: str) -> None:
+    """Replace a table and the paragraph after it. The table is identified by its first two column names."""
+    first, second = (name.strip() for name in new.split("|")[1:3])
+    old = rf"^\| {first} +\| +{second} +\|.*?\n\n.*?(?=\n\n)"
+    text, count = re.subn(old, lambda _: new, page.read_text(), flags=re.DOTALL | re.MULTILINE)
+    if count != 1:
+        raise BenchError(f"{page}: expected 1 table that starts with columns {first!r} and {second!r}, found {count}")
+    page.write_text(text)
+
+
+def svg(width: float, height: float, parts: Iterable[str]) -> str:
+    """Return an SVG document with a white background."""
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif"'
+    background = f'<rect width="{width}" height="{height}" fill="white"/>'
+    return "\n".join([f'{head} font-size="12">', background, *parts, "</svg>\n"])
+
+
+def svg_text(x: float, y: float, content: str, anchor: str = "middle", color: str = "black") -> str:
+    """Return an SVG text element. ``anchor`` is "start", "middle" or "end"."""
+    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{color}">{content}</text>'

@@ -1,0 +1,251 @@
+"""etcd, NATS JetStream, ZooKeeper and PySyncObj, each used as its documentation recommends.
+
+Their clients are optional dependencies, so they are imported on use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import socket
+import sys
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+from bench.harness.cluster import HOST, VALUE, Cluster, Put
+from bench.harness.processes import Process, Worker
+from support.command import free_ports
+
+
+class ThirdParty(Cluster):
+    """A system that requires a Python package and, usually, a server executable."""
+
+    package: str
+    executable = sys.executable
+
+    def missing_dependency(self) -> str | None:
+        if find_spec(self.package) is None:
+            return f"the package {self.package} is not installed"
+        return None if self._which() else f"{self.executable} is not installed"
+
+    def server(self, index: int, *arguments: object) -> Process:
+        return Process([self._which(), *arguments], self.log(index))
+
+    def addresses(self, first: int = 0) -> list[str]:
+        """Return the client addresses of all servers, starting with the one at index ``first``."""
+        return [f"{HOST}:{port}" for port in self.ports[first:] + self.ports[:first]]
+
+    def _which(self) -> str | None:
+        # A Python package may have installed the executable into an environment that is not activated.
+        return shutil.which(self.executable, path=Path(sys.executable).parent) or shutil.which(self.executable)
+
+
+class Etcd(ThirdParty):
+    name = "etcd"
+    package = "aetcd"
+    executable = "etcd"
+
+    def create_servers(self) -> list[Process]:
+        peer_urls = [f"http://{HOST}:{port}" for port in free_ports(self.size)]
+        servers = []
+        for index, address in enumerate(self.addresses()):
+            options = {
+                "name": index,
+                "data-dir": self.directory / str(index),
+                "listen-client-urls": f"http://{address}",
+                "advertise-client-urls": f"http://{address}",
+                "listen-peer-urls": peer_urls[index],
+                "initial-advertise-peer-urls": peer_urls[index],
+                "initial-cluster": ",".join(f"{name}={url}" for name, url in enumerate(peer_urls)),
+                "log-level": "error",
+            }
+            servers.append(self.server(index, *(f"--{name}={value}" for name, value in options.items())))
+        return servers
+
+    def find_leader(self) -> int | None:
+        import aetcd
+
+        async def find() -> int | None:
+            async with aetcd.Client(HOST, self.ports[0], timeout=1) as client:
+                leader = (await client.status()).leader
+                return None if leader is None else int(leader.name)
+
+        with contextlib.suppress(aetcd.ClientError, TimeoutError):
+            return asyncio.run(find())
+        return None
+
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Put]:
+        import aetcd
+
+        async with aetcd.Client(HOST, self.ports[server]) as client:
+            yield lambda: client.put(b"key", VALUE.encode())
+
+
+class Nats(ThirdParty):
+    name = "NATS JetStream"
+    package = "nats"
+    executable = "nats-server"
+
+    def create_servers(self) -> list[Process]:
+        route_ports = free_ports(self.size)
+        routes = ", ".join(f'"nats://{HOST}:{port}"' for port in route_ports)
+        for index, address in enumerate(self.addresses()):
+            (self.directory / f"{index}.conf").write_text(
+                f"""server_name: "{index}", listen: "{address}"
+                jetstream {{ store_dir: "{self.directory / str(index)}", sync_interval: always }}
+                cluster {{ name: bench, listen: "{HOST}:{route_ports[index]}", routes: [{routes}] }}"""
+            )
+        return [self.server(index, "-c", f"{index}.conf") for index in range(self.size)]
+
+    def find_leader(self) -> int | None:
+        """Create the bucket if necessary, because each bucket has its own leader."""
+        from nats.errors import Error
+        from nats.js.errors import NotFoundError
+
+        async def find() -> int | None:
+            async with self._jetstream(0, allow_reconnect=False) as jetstream:
+                try:
+                    info = await jetstream.stream_info("KV_bench")
+                except NotFoundError:
+                    await jetstream.create_key_value(bucket="bench", replicas=self.size)
+                    return None
+                return int(info.cluster.leader) if info.cluster and info.cluster.leader else None
+
+        with contextlib.suppress(OSError, Error):
+            return asyncio.run(find())
+        return None
+
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Put]:
+        async with self._jetstream(server, dont_randomize=True, reconnect_time_wait=0.1) as jetstream:
+            bucket = await jetstream.key_value("bench")
+            yield lambda: bucket.put("key", VALUE.encode())
+
+    @contextlib.asynccontextmanager
+    async def _jetstream(self, server: int, **options: object) -> AsyncIterator[Any]:
+        import nats
+
+        async def ignore(error: Exception) -> None:
+            """Suppress the client's log messages about lost connections."""
+
+        urls = [f"nats://{address}" for address in self.addresses(server)]
+        client = await nats.connect(urls, error_cb=ignore, **options)
+        try:
+            yield client.jetstream()
+        finally:
+            await client.close()
+
+
+class ZooKeeper(ThirdParty):
+    name = "ZooKeeper"
+    package = "kazoo"
+    executable = "java"
+    jar = Path("/usr/share/java/zookeeper.jar")
+
+    def missing_dependency(self) -> str | None:
+        return super().missing_dependency() if self.jar.exists() else f"{self.jar} is missing (Debian: zookeeper)"
+
+    def create_servers(self) -> list[Process]:
+        quorum = "".join("server.{}={}:{}:{}\n".format(index, HOST, *free_ports(2)) for index in range(self.size))
+        for index, port in enumerate(self.ports):
+            data = self.directory / str(index)
+            data.mkdir()
+            (data / "myid").write_text(str(index))
+            (self.directory / f"{index}.cfg").write_text(
+                f"tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={data}\nclientPort={port}\n"
+                f"clientPortAddress={HOST}\nadmin.enableServer=false\n{quorum}"
+            )
+        main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+        return [self.server(i, "-cp", self.jar, main, self.directory / f"{i}.cfg") for i in range(self.size)]
+
+    def find_leader(self) -> int | None:
+        for index, port in enumerate(self.ports):
+            with contextlib.suppress(OSError), socket.create_connection((HOST, port), 1.0) as connection:
+                connection.sendall(b"srvr")
+                if b"Mode: leader" in connection.makefile("rb").read():
+                    return index
+        return None
+
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Put]:
+        from kazoo.client import KazooClient
+
+        logging.getLogger("kazoo").addHandler(logging.NullHandler())
+        client = KazooClient(",".join(self.addresses(server)), randomize_hosts=False)
+        await asyncio.to_thread(client.start, 60.0)
+        await asyncio.to_thread(client.ensure_path, "/key")
+
+        def put() -> Awaitable[object]:
+            future = asyncio.get_running_loop().create_future()
+            client.set_async("/key", VALUE.encode()).rawlink(lambda result: _resolve(future, result.exception))
+            return future
+
+        try:
+            yield put
+        finally:
+            await asyncio.to_thread(client.stop)
+
+
+class PySyncObj(ThirdParty):
+    """Embedded peers. The client process replaces one of them."""
+
+    name = "PySyncObj"
+    package = "pysyncobj"
+    servers: Sequence[Worker]
+
+    def create_servers(self) -> list[Worker]:
+        return [Worker(self.log(i), _run_pysyncobj, i, self.addresses(), self.directory) for i in range(self.size)]
+
+    def find_leader(self) -> int | None:
+        address = next(server for server in self.servers if server.running).request()
+        return self.addresses().index(address) if address in self.addresses() else None
+
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Put]:
+        self.servers[server].kill()
+        peer, values = _start_pysyncobj(server, self.addresses(), self.directory)
+
+        def put() -> Awaitable[object]:
+            future = asyncio.get_running_loop().create_future()
+            values.set("key", VALUE, callback=lambda _, error: _resolve(future, RuntimeError(error) if error else None))
+            return future
+
+        try:
+            yield put
+        finally:
+            peer.destroy()
+
+
+def _start_pysyncobj(index: int, addresses: list[str], directory: Path) -> tuple[Any, Any]:
+    """Start a peer, and return it with its replicated dictionary."""
+    from pysyncobj import SyncObj, SyncObjConf
+    from pysyncobj.batteries import ReplDict
+
+    own, values = addresses.pop(index), ReplDict()
+    files = SyncObjConf(journalFile=str(directory / f"{index}.journal"), fullDumpFile=str(directory / f"{index}.dump"))
+    return SyncObj(own, addresses, files, consumers=[values]), values
+
+
+def _run_pysyncobj(connection: Connection, index: int, addresses: list[str], directory: Path) -> None:
+    """Run a peer, and respond to each request with the leader's address."""
+    peer, _ = _start_pysyncobj(index, addresses, directory)
+    while True:
+        connection.recv()
+        connection.send(str(peer.getStatus()["leader"]))
+
+
+def _resolve(future: asyncio.Future[None], error: BaseException | None) -> None:
+    """Complete a future from another thread."""
+
+    def complete() -> None:
+        if not future.done():
+            future.set_result(None) if error is None else future.set_exception(error)
+
+    with contextlib.suppress(RuntimeError):  # the loop is closed
+        future.get_loop().call_soon_threadsafe(complete)

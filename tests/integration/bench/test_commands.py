@@ -1,0 +1,102 @@
+"""Smoke tests of ``python -m bench``. They do not check timings."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from bench.__main__ import main
+from bench.harness.processes import python_environment
+from bench.harness.toolchain import missing_tools
+from bench.scenarios import compare
+from support.command import WAIT_TIMEOUT_S, command_lines
+from support.local_cluster import wait_for
+
+Bench = Callable[[str], tuple[int, str, str]]
+
+
+@pytest.fixture(scope="module")
+def compiler() -> None:
+    if missing := missing_tools():
+        pytest.skip(missing)
+
+
+def child_processes(directory: Path) -> list[str]:
+    """Return the command lines that mention a directory, except that of the benchmark itself."""
+    return [line for line in command_lines() if str(directory) in line and "-m bench" not in line]
+
+
+@pytest.fixture
+def data_dir(tmp_path: Path) -> Iterator[Path]:
+    """A directory in which the benchmark must leave neither files nor processes."""
+    (directory := tmp_path / "data").mkdir()
+    yield directory
+    assert (list(directory.iterdir()), child_processes(directory)) == ([], [])
+
+
+@pytest.fixture
+def bench(data_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Bench:
+    """Run a command in this process, and return its exit status, stdout and stderr."""
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    return lambda line: (main([*line.split(), "--data-dir", str(data_dir)]), *capsys.readouterr())
+
+
+@pytest.mark.usefixtures("compiler")
+def test_sweep(bench: Bench) -> None:
+    status, output, errors = bench("sweep --rounds 1 --seconds 0.1 --in-flight 4")
+    assert status == 0, errors
+    assert re.search(r"^\| in flight \| +baseline \| +zmqraft.*\n.*\n\| 4 [ |\d,]+\([\d.]+\) \|$", output, re.M)
+
+
+def test_subscribers(bench: Bench) -> None:
+    _, output, errors = bench("subscribers --subscribers 3 --updates 500 --deliveries 3000 --rounds 1")
+    assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M), errors
+
+
+def test_log(bench: Bench) -> None:
+    status, output, errors = bench("log --entries 3000 --size 20")
+    assert status == 0, errors
+    assert re.fullmatch(r"3,000 entries of 20 bytes.*\nappend.*\nopen.*\nread and verify.*\n", output)
+
+
+def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    name, chart = "zmqraft embedded", tmp_path / "speed.svg"
+    systems = {name: compare.systems(None)[name]}
+    monkeypatch.setattr(compare, "systems", lambda _: systems)
+    status, output, errors = bench(f"--rounds 1 --seconds 0.1 --chart {chart}")
+    assert status == 0, errors
+    assert re.search(rf"^\| {name} .* 0 of \d+ \|$", output, re.M)
+    assert f">{name}</text>" in chart.read_text()
+
+
+def test_usage_error_is_one_line(bench: Bench) -> None:
+    status, output, errors = bench("sweep --in-flight 0")
+    assert (status, output) == (2, "")
+    assert re.fullmatch(r"bench: Invalid value for '--in-flight'.*\n", errors)
+
+
+def test_reports_missing_compiler(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", "/nonexistent")
+    status, _, errors = bench("sweep")
+    assert status == 1
+    assert errors.endswith("no C++ compiler (/nonexistent): install g++, or set CXX\n")
+
+
+@pytest.mark.usefixtures("compiler")
+def test_cleans_up_on_signal(data_dir: Path) -> None:
+    def baseline_is_running() -> bool:
+        return sum(bool(re.search("/baseline (leader|follower) ", line)) for line in child_processes(data_dir)) == 3
+
+    command = [sys.executable, "-W", "error", "-m", "bench", "sweep", "--seconds", "60", "--data-dir", data_dir]
+    with subprocess.Popen(command, cwd=data_dir, env=python_environment()) as process:
+        try:
+            wait_for(lambda: process.poll() is not None or baseline_is_running(), "the baseline's servers")
+        finally:
+            process.send_signal(signal.SIGHUP)
+        assert process.wait(WAIT_TIMEOUT_S) == 128 + signal.SIGHUP
