@@ -9,17 +9,15 @@ import pkgutil
 import re
 from pathlib import Path
 
-import click
 import pytest
 
 import zmqraft
+from support.command import printed
 from support.zmq_raft_page import Table, code_in, read_tables
-from zmqraft.cli.commands import zmqraft_group
 from zmqraft.client import ClientOptions
 from zmqraft.client.io.base import ClientBase
 
 TABLES = read_tables()
-COMMANDS = zmqraft_group.list_commands(click.Context(zmqraft_group))
 SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in Path(zmqraft.__file__).parent.rglob("*.py"))
 
 
@@ -46,7 +44,7 @@ def test_names_exist(table: Table) -> None:
     known.update(*map(members, complete))
     for code, cell in codes:
         if code.startswith("zmqraft "):
-            assert code.split()[1] in COMMANDS
+            assert printed(*code.split()[1:], "--help")
         elif f"event `{code}`" in cell:
             assert f'emit("{code}"' in SOURCE, code
         elif code.isidentifier():

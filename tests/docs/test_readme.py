@@ -1,4 +1,4 @@
-"""The programs and commands in the README and in docs/ work as written, except for ports and paths."""
+"""The examples and commands in the README and docs/ work as written, except for ports and paths."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class Pages:
-    """The pages of the documentation, and a shell that runs their commands."""
+    """The documentation pages, and a shell to run their commands."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -36,7 +36,7 @@ class Pages:
         self._options = {"cwd": directory, "env": {"PATH": f"{bin_directory}:{os.environ['PATH']}"}}
 
     def read(self, name: str) -> str:
-        """Return the text of a page, with free ports and with paths in the directory of this test."""
+        """Return the text of a page, with free ports and with paths in the test's directory."""
         text = (ROOT / name).read_text(encoding="utf-8")
         for port in sorted(set(re.findall(r"\b8[0-9]4[78]\b", text)) - set(self._ports)):
             (free,) = free_ports(1)
@@ -86,7 +86,7 @@ def count(process: Process, peer_id: str) -> int:
     return int(number)
 
 
-def test_the_first_program(pages: Pages) -> None:
+def test_readme_counter(pages: Pages) -> None:
     program, three_peers = blocks(pages.read("README.md"), "python")
     source = pages.directory / "counter.py"
     source.write_text(program)
@@ -95,7 +95,7 @@ def test_the_first_program(pages: Pages) -> None:
         assert [count(process, "a") for _ in range(2)] == [first, first + 1]
         process.close()
 
-    # Do the same as if on three machines.
+    # Repeat with three peers.
     shutil.rmtree(pages.directory / "data")
     source.write_text(re.sub(r"^PEERS = .*\n", lambda _: three_peers, program, flags=re.MULTILINE))
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
@@ -108,8 +108,8 @@ def test_the_first_program(pages: Pages) -> None:
     assert count(pages.start(f"{sys.executable} -W error counter.py a"), "a") > highest
 
 
-def test_running_a_cluster(pages: Pages) -> None:
-    """Run the commands for operators in a sensible order, and the programs of docs/guide.md."""
+def test_operations_commands(pages: Pages) -> None:
+    """Run every documented operator command, and the examples in docs/guide.md."""
     operations, guide = pages.read("docs/operations.md"), pages.read("docs/guide.md")
     documented = commands(operations) + commands(pages.read("docs/troubleshooting.md"))
 
@@ -125,12 +125,12 @@ def test_running_a_cluster(pages: Pages) -> None:
         assert peer.readline().startswith("tcp://")
     numbers = [str(number) for number in range(1, 1001)]
     assert len(pages.run(line("seq")).splitlines()) == 1000
-    assert pages.run(line("zmqraft read")).splitlines() == numbers
-    subscriber = pages.start(line("zmqraft subscribe"))
+    assert pages.run(line("zmqraft log read")).splitlines() == numbers
+    subscriber = pages.start(line("zmqraft log follow"))
     assert [subscriber.readline() for _ in numbers] == numbers
-    assert pages.run(line("zmqraft info")).count("leader") == 1
-    # On a busy machine, it may find something, and ends with 1.
-    assert " leads" in pages.run(f"{{ {line('zmqraft doctor')}; }} || [ $? = 1 ]")
+    assert pages.run(line("zmqraft status")).count("leader") == 1
+    # On a busy machine, doctor may report a finding and exit with 1.
+    assert "Leader: " in pages.run(f"{{ {line('zmqraft doctor')}; }} || [ $? = 1 ]")
 
     programs = blocks(guide, "python")
     for program in programs:
@@ -139,27 +139,26 @@ def test_running_a_cluster(pages: Pages) -> None:
         pages.run(f"{sys.executable} -W error program.py 2>&1")
 
     assert pages.start(line("zmqraft run -c cluster.yaml -b")).readline().startswith("tcp://")
-    pages.run(line("zmqraft config -c cluster.yaml -a"))
-    pages.run(line("zmqraft config -c cluster.yaml -d"))
-    members = pages.run(next(command for command in documented if command == "zmqraft config -c cluster.yaml"))
-    pages.commands.add("zmqraft config -c cluster.yaml")
+    pages.run(line("zmqraft member add -c cluster.yaml"))
+    pages.run(line("zmqraft member remove -c cluster.yaml"))
+    members = pages.run(line("zmqraft member list"))
     assert [row.split()[0] for row in members.splitlines()[1:]] == ["b", "c", "d"]
 
-    for tool in ("inspect", "list", "dump", "verify"):
-        assert pages.run(line(f"zmqraft {tool}"))
+    for tool in ("inspect", "dump", "verify"):
+        assert pages.run(line(f"zmqraft data {tool}"))
     pages.close()
     (pages.directory / "words.py").write_text(programs[0])
-    pages.run(line("zmqraft compact"))
-    pages.run(line("zmqraft skip"))
+    pages.run(line("zmqraft data compact"))
+    pages.run(line("zmqraft data skip"))
     for peer_id in "ab":
-        pages.run(line(f"zmqraft recover -c cluster.yaml {peer_id}"), input="y\n")
+        pages.run(line(f"zmqraft data recover -c cluster.yaml {peer_id}"), input="y\n")
     assert pages.start(run_a[:-1] + "b").readline().startswith("tcp://")
-    assert pages.run("zmqraft update -c cluster.yaml more")
+    assert pages.run("zmqraft log append -c cluster.yaml more")
     assert set(documented) == pages.commands
 
 
-def test_the_program_from_zmq_raft(pages: Pages) -> None:
-    """Run it with a single peer. `interop/test_classes.py` runs it beside its counterpart for Node.js."""
+def test_zmq_raft_example(pages: Pages) -> None:
+    """Run it with a single peer. `interop/test_classes.py` runs it alongside its Node.js counterpart."""
     (program,) = blocks(pages.read("docs/from-zmq-raft.md"), "python")
     source = re.sub(r'^    \{"id": "[bc]".*\n', "", program, flags=re.MULTILINE)
     (pages.directory / "votes.py").write_text(source)
@@ -168,7 +167,7 @@ def test_the_program_from_zmq_raft(pages: Pages) -> None:
     assert pages.run(command, input="Bob\n") == "Ada 1\nBob 1\nAda 2\nBob 2\n"
 
 
-def test_the_key_value_store(pages: Pages) -> None:
+def test_kv_commands(pages: Pages) -> None:
     """Run the commands of docs/objects.md."""
     (pages.directory / "cluster.yaml").write_text(blocks(pages.read("docs/operations.md"), "yaml")[0])
     run, put, get, watch = commands(pages.read("docs/objects.md"))

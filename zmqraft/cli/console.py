@@ -1,15 +1,11 @@
-"""``zmqraft console``: runs the other commands without repeating the address of the cluster.
-
-On a terminal, it has a prompt with history and completion, which needs the extra ``console``. It can also read commands
-from a pipe.
-"""
+"""``zmqraft console``: an interactive shell for the other commands. The prompt requires the ``console`` extra."""
 
 from __future__ import annotations
 
 import os
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,16 +18,18 @@ from zmqraft.cli.options import ClusterAddress, cluster_options
 @cluster_options
 @click.pass_context
 def console(ctx: click.Context, cluster: ClusterAddress) -> int:
-    """Run other commands for this cluster, one per line, such as info, read --from 5, or kv get KEY.
+    """Run commands in an interactive shell.
 
-    Type help for a list, and quit or Ctrl-D to leave. Ctrl-C ends a running command. Commands can also come from a
-    pipe. Then the exit status is 1 if one of them fails.
+    Commands such as 'status' or 'kv get KEY' use the connection options given here. Type 'help' for a list, and 'quit'
+    or Ctrl-D to exit. Ctrl-C interrupts the current command.
+
+    Commands can also be piped in. The exit status is then 1 if any of them fails.
     """
-    from zmqraft.cli.commands import run_command
+    run_command: Callable[[Sequence[str]], int] = ctx.obj
 
     if sys.stdin is None:
         raise click.ClickException("standard input is closed")
-    # The options of the commands have these defaults.
+    # Commands read their default options from the environment.
     os.environ["ZMQRAFT_URL"] = " ".join(cluster.urls)
     os.environ["ZMQRAFT_SECRET"] = os.fsdecode(cluster.secret)
     if cluster.keys is not None:
@@ -45,7 +43,7 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
             if words == ["quit"]:
                 break
             has_failed |= bool(words) and run_command(["--help"] if words == ["help"] else words) != 0
-        except ValueError as error:  # a quote is missing
+        except ValueError as error:  # unbalanced quotes
             click.echo(f"zmqraft: {error}", err=True)
             has_failed = True
         except KeyboardInterrupt:
@@ -54,15 +52,13 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
 
 
 def prompted_lines(names: Sequence[str], **settings: Any) -> Iterator[str]:
-    """Yield the lines that the user types, until Ctrl-D. ``names`` are completed. ``settings`` go to PromptSession."""
+    """Yield input lines until Ctrl-D, with completion of ``names``. ``settings`` are passed to PromptSession."""
     try:
         from prompt_toolkit import PromptSession
         from prompt_toolkit.completion import WordCompleter
         from prompt_toolkit.history import FileHistory
     except ModuleNotFoundError:
-        raise click.ClickException(
-            "the prompt needs another library; install it with: pip install 'zmqraft[console]'"
-        ) from None
+        raise click.ClickException("prompt_toolkit is not installed; run: pip install 'zmqraft[console]'") from None
     directory = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "zmqraft"
     directory.mkdir(parents=True, exist_ok=True)
     history = FileHistory(str(directory / "console_history"))

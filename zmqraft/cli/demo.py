@@ -1,12 +1,11 @@
-"""``zmqraft demo``: replicates a file, kills the leader halfway, and reads the file back from every log.
+"""``zmqraft demo``: replicate a file, kill the leader halfway, and read the file back from every log.
 
-The peers are ``zmqraft run`` processes. None of them outlives the demo, however it ends.
+The peers are ``zmqraft run`` subprocesses, which the demo stops on success, error or interruption.
 """
 
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import secrets
 import shutil
@@ -14,18 +13,18 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from importlib import resources
 from pathlib import Path
 from types import FrameType
 from typing import Any, TypeVar
 
 import click
 
-from zmqraft.cli.output import describe_version, is_terminal, remark
+from zmqraft.cli.output import describe_version, is_terminal, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.protocol import LogEntry
@@ -33,16 +32,16 @@ from zmqraft.storage import FileLog
 
 _IDS = ("a", "b", "c")
 _HOST = "127.0.0.1"
-#: Below the range from which systems choose ports for outgoing connections, and above that of the tests, so that nobody
-#: else takes these by chance.
+#: The default input: a few thousand lines of real text that come with Python.
+DEFAULT_FILE = Path(sysconfig.get_path("stdlib"), "argparse.py")
+#: Below the ephemeral port range, and above the ports of the test suite.
 _PORTS = range(28_000, 32_768)
-#: How long each step may take, in seconds. It allows for an election on a very slow machine.
-_DEADLINE_S = 60.0
-_REQUEST_DEADLINE_S = 2.0
-#: How long the demo may take to notice a signal, in seconds.
-_POLL_S = 0.05
+#: Long enough for an election on a very slow machine.
+_STEP_TIMEOUT_S = 60.0
+_REQUEST_TIMEOUT_S = 2.0
+_POLL_INTERVAL_S = 0.05
 _IN_FLIGHT_MAX = 256
-_IN_FLIGHT_PART = 8
+_IN_FLIGHT_DIVISOR = 8
 
 _Result = TypeVar("_Result")
 
@@ -52,29 +51,31 @@ class DemoError(ZmqRaftError):
 
 
 @click.command()
-@click.option("--input", "path", type=click.Path(exists=True, dir_okay=False), help="Replicate this file.")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=False)
 @click.option("--keep", is_flag=True, help="Keep the peers' data, and print its path.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the results, as a JSON object.")
-def demo(path: str | None, keep: bool, as_json: bool) -> None:
-    """Replicate a file to three peers while their leader is killed.
+def demo(file: Path | None, keep: bool, as_json: bool) -> None:
+    """Try a local three-peer cluster with a leader failure.
 
-    Then read the file back from each peer. The exit status is 0 only if the subscriber and the logs of all peers return
-    the file byte for byte, with each line exactly once.
+    Replicates FILE line by line, kills the leader halfway, and reads the file back from a subscriber and from each
+    peer's log. Exits with 0 only if all copies are identical to FILE, which defaults to argparse.py from the standard
+    library.
     """
-    lines = io.BytesIO(bundled_text() if path is None else Path(path).read_bytes()).readlines()
+    if file is None and not DEFAULT_FILE.is_file():
+        raise DemoError(f"the default input {DEFAULT_FILE} does not exist; pass any text file: zmqraft demo FILE")
+    file = file or DEFAULT_FILE
+    with file.open("rb") as source:
+        lines = source.readlines()
     if len(lines) < 2:
-        raise DemoError(f"{path}: the demo needs a file with at least 2 lines")
+        raise DemoError(f"{file}: the demo needs a file with at least 2 lines")
     with Interruption() as interruption, _directory(keep) as directory, Reporter(quiet=as_json) as reporter:
+        reporter.message(f"{describe_version()}: starting three peers in {directory}")
+        reporter.message(f"input: {file} ({len(lines)} lines, {sum(map(len, lines))} bytes)")
         result = _replicate(directory, lines, reporter, interruption)
     if as_json:
         click.echo(json.dumps({**result, **({"directory": str(directory)} if keep else {})}))
-    if not result["holds"]:
+    if not result["ok"]:
         raise DemoError("not every copy is identical to the file")
-
-
-def bundled_text() -> bytes:
-    """Return the file that is replicated if none is given."""
-    return (resources.files("zmqraft.cli") / "data" / "logbook.txt").read_bytes()
 
 
 @contextlib.contextmanager
@@ -84,17 +85,13 @@ def _directory(keep: bool) -> Iterator[Path]:
         yield directory
     finally:
         if keep:
-            remark(f"the data of the peers is in {directory}")
+            notice(f"the peers' data is in {directory}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-# --- the steps ------------------------------------------------------------------------------------------------------
-
-
 def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interruption: Interruption) -> dict[str, Any]:
     """Run the demo, and return the results for JSON."""
-    reporter.say(f"{describe_version()}: starting three peers in {directory}")
     with _Cluster(directory, interruption) as cluster:
         urls, secret = list(cluster.urls.values()), cluster.secret
         received: list[LogEntry] = []
@@ -104,15 +101,15 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interrup
         ):
             thread = threading.Thread(target=_collect, args=(subscriber, received), name="zmqraft-demo", daemon=True)
             thread.start()
-            indexes, result = _lose_leader(cluster, client, lines, reporter, interruption)
+            indexes, result = _append_with_failover(cluster, client, lines, reporter, interruption)
             last_index = indexes[-1]
             for peer_id in _IDS:
                 cluster.wait_committed(peer_id, last_index)
             interruption.wait_for(
                 lambda: not thread.is_alive() or (received and received[-1].index >= last_index),
-                f"the subscriber did not get entry {last_index}",
+                f"the subscriber did not receive entry {last_index}",
             )
-        reporter.say("closing the peers to read their logs")
+        reporter.message("stopping the peers to read their logs")
         cluster.stop()
     copies: dict[str, Iterable[LogEntry]] = {"subscriber": received}
     copies |= {f"peer {peer_id}": _read_log(directory / peer_id) for peer_id in _IDS}
@@ -120,59 +117,59 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interrup
     for name, entries in copies.items():
         found = difference(entries, lines, indexes)
         identical[name] = found is None
-        reporter.say(f"{name}: {f'NOT IDENTICAL: {found}' if found else 'identical, each line exactly once'}")
+        reporter.message(f"{name}: {f'NOT IDENTICAL: {found}' if found else 'identical, each line exactly once'}")
     size = sum(map(len, lines))
-    return {"holds": all(identical.values()), "lines": len(lines), "sizeBytes": size, **result, "identical": identical}
+    return {"ok": all(identical.values()), "lines": len(lines), "sizeBytes": size, **result, "identical": identical}
 
 
-def _lose_leader(
+def _append_with_failover(
     cluster: _Cluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, interruption: Interruption
 ) -> tuple[list[int], dict[str, Any]]:
-    """Send all lines. Kill the leader after half of them, and start it again after three quarters.
+    """Append all lines, killing the leader after half of them and restarting it after three quarters.
 
-    Return the index of each line, and the results for JSON.
+    Returns the index of each line, and the results for JSON.
     """
 
     def find_leader(killed: str = "") -> str:
-        def ask() -> str | None:
-            leader_id = client.request_config(timeout=_DEADLINE_S).leader_id
+        def query() -> str | None:
+            leader_id = client.request_config(timeout=_STEP_TIMEOUT_S).leader_id
             return None if leader_id == killed else leader_id
 
-        return interruption.wait_for(ask, "no leader was elected")
+        return interruption.wait_for(query, "no leader was elected")
 
     total = len(lines)
     half = total // 2
-    reporter.say(f"{find_leader()} leads; replicating {total} lines ({sum(map(len, lines))} bytes)")
+    reporter.message(f"{find_leader()} is the leader; replicating")
     ids = {url: peer_id for peer_id, url in cluster.urls.items()}
     killed = new_leader = ""
     indexes: list[int] = []
     pause_s = 0.0
     start = last = time.monotonic()
-    # For a short file, only a fraction of the lines is under way, so that the file is not finished too early.
-    in_flight = max(min(_IN_FLIGHT_MAX, total // _IN_FLIGHT_PART), 1)
-    with client.request_updates(lines, in_flight, timeout=_DEADLINE_S) as committed:
+    # Limit the window for short files, or all lines might commit before the leader is killed.
+    in_flight = max(min(_IN_FLIGHT_MAX, total // _IN_FLIGHT_DIVISOR), 1)
+    with client.request_updates(lines, in_flight, timeout=_STEP_TIMEOUT_S) as committed:
         for index in committed:
             interruption.check()
             indexes.append(index)
             reporter.progress(len(indexes), total)
             last, before = time.monotonic(), last
-            # The client knows the leader. Asking for it would take until all pending updates are committed.
+            # Use the client's cached leader, because a request would queue behind the pending updates.
             leader = ids.get(client.leader_url or "", killed)
             if len(indexes) == half:
                 killed = leader or find_leader()
                 cluster.kill(killed)
-                reporter.say(f"killed the leader, {killed}, with {half} lines committed")
+                reporter.message(f"killed the leader, {killed}, with {half} lines committed")
             elif killed and leader != killed and not new_leader:
                 new_leader = leader
-                reporter.say(f"{new_leader} leads now")
+                reporter.message(f"{new_leader} is the new leader")
             if half < len(indexes) <= max(total * 3 // 4, half + 1):
                 pause_s = max(pause_s, last - before)
             if len(indexes) == max(total * 3 // 4, half + 1):
-                reporter.say(f"without a leader nothing was committed for {pause_s:.3f} s")
+                reporter.message(f"failover paused commits for {pause_s:.3f} s")
                 cluster.launch(killed)
-                reporter.say(f"restarted {killed}")
+                reporter.message(f"restarted {killed}")
     rate = total / (time.monotonic() - start)
-    reporter.say(f"all {total} lines are committed: {rate:.0f} updates/s")
+    reporter.message(f"all {total} lines are committed: {rate:.0f} updates/s")
     cluster.wait_ready(killed)
     return indexes, {
         "firstLeader": killed,
@@ -197,21 +194,18 @@ def difference(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes: Seq
     """Return the first difference between the updates in ``entries`` and the ``lines`` at ``indexes``, or None."""
     expected = list(zip(indexes, lines, strict=True))
     written = [(entry.index, entry.data) for entry in entries if entry.is_state]
-    for number, (got, want) in enumerate(zip(written, expected, strict=False), 1):
-        if got != want:
-            return f"line {number} should be {want[1]!r} at {want[0]}, but is {got[1]!r} at {got[0]}"
+    for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), 1):
+        if actual != wanted:
+            return f"line {number} should be {wanted[1]!r} at {wanted[0]}, but is {actual[1]!r} at {actual[0]}"
     if len(written) != len(expected):
         return f"{len(written)} lines instead of {len(expected)}"
     return None
 
 
-# --- the peers ------------------------------------------------------------------------------------------------------
-
-
 class _Cluster:
-    """Three peers. ``with`` starts them, and at its end kills those that still run.
+    """Three peer processes, started on entering the context and killed on leaving it.
 
-    Every method raises DemoError if a peer ends that should run, or if something takes too long.
+    Methods raise DemoError if a peer exits unexpectedly or a step times out.
     """
 
     def __init__(self, directory: Path, interruption: Interruption) -> None:
@@ -244,7 +238,7 @@ class _Cluster:
         """Start a peer. Does not wait until it is ready."""
         command = [sys.executable, "-m", "zmqraft", "run", "-c", str(self._config), peer_id]
         with self._file(peer_id, "out").open("wb") as output, self._file(peer_id, "err").open("wb") as log:
-            # In a session of its own, the peer does not get Ctrl-C. The demo gets it, and then ends its peers.
+            # A separate session shields the peer from Ctrl-C; the demo handles the signal and stops its peers.
             self._processes[peer_id] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True
             )
@@ -253,30 +247,30 @@ class _Cluster:
         return self._directory / f"{peer_id}.{suffix}"
 
     def wait_ready(self, peer_id: str) -> None:
-        """Wait until a peer prints its url."""
+        """Wait until a peer prints its URL."""
         output = self._file(peer_id, "out")
         self._wait_for(peer_id, lambda: output.stat().st_size, "was not ready")
 
     def wait_committed(self, peer_id: str, index: int) -> None:
-        """Wait until a peer knows that the entry at ``index`` is committed."""
-        with ZmqRaftPeerClient(self.urls[peer_id], secret=self.secret, timeout=_REQUEST_DEADLINE_S) as peer:
+        """Wait until a peer's commit index reaches ``index``."""
+        with ZmqRaftPeerClient(self.urls[peer_id], secret=self.secret, timeout=_REQUEST_TIMEOUT_S) as peer:
 
             def has_committed() -> bool:
                 with contextlib.suppress(RequestError):
                     return peer.request_log_info().commit_index >= index
                 return False
 
-            self._wait_for(peer_id, has_committed, f"did not get entry {index}")
+            self._wait_for(peer_id, has_committed, f"did not receive entry {index}")
 
     def _wait_for(self, peer_id: str, probe: Callable[[], object], failure: str) -> None:
         def check() -> object:
             if self._processes[peer_id].poll() is not None:
-                raise self._ended(peer_id)
+                raise self._exit_error(peer_id)
             return probe()
 
         self._interruption.wait_for(check, f"peer {peer_id} {failure}")
 
-    def _ended(self, peer_id: str) -> DemoError:
+    def _exit_error(self, peer_id: str) -> DemoError:
         text = " ".join(self._file(peer_id, "err").read_text(errors="replace").split())[-500:]
         return DemoError(f"peer {peer_id} exited with status {self._processes[peer_id].returncode}: {text}")
 
@@ -288,18 +282,18 @@ class _Cluster:
             self._processes[peer_id].wait()
 
     def stop(self) -> None:
-        """Close all peers with SIGTERM. They must end with exit status 0."""
+        """Stop all peers with SIGTERM, and check that they exit with status 0."""
         processes = self._processes
         for peer_id, process in processes.items():
             if process.poll() is not None:
-                raise self._ended(peer_id)
+                raise self._exit_error(peer_id)
             process.terminate()
         self._interruption.wait_for(
-            lambda: all(process.poll() is not None for process in processes.values()), "the peers did not close"
+            lambda: all(process.poll() is not None for process in processes.values()), "the peers did not stop"
         )
         for peer_id, process in processes.items():
             if process.returncode != 0:
-                raise self._ended(peer_id)
+                raise self._exit_error(peer_id)
 
 
 def _free_ports(count: int) -> list[int]:
@@ -312,14 +306,11 @@ def _free_ports(count: int) -> list[int]:
     return list(ports)
 
 
-# --- the user -------------------------------------------------------------------------------------------------------
-
-
 class Interruption:
-    """Lets SIGINT and SIGTERM end the demo at safe points, inside a ``with`` block in the main thread.
+    """Defers SIGINT and SIGTERM to safe points. Use as a context manager in the main thread.
 
-    Code that waits must call `check` at least every `_POLL_S` seconds. A KeyboardInterrupt would be simpler, but it can
-    be raised anywhere, for example while a process is being started. That process would then be left behind.
+    Code that waits must call `check` regularly. A KeyboardInterrupt would be simpler, but could be raised while a
+    subprocess is being spawned, and leak it.
     """
 
     def __init__(self) -> None:
@@ -327,18 +318,18 @@ class Interruption:
         self._before: dict[signal.Signals, Any] = {}
 
     def check(self) -> None:
-        """Raise click.Abort if the demo was asked to end."""
+        """Raise click.Abort if a signal has arrived."""
         if self._requested:
             raise click.Abort
 
-    def wait_for(self, probe: Callable[[], _Result | None], failure: str, timeout: float = _DEADLINE_S) -> _Result:
-        """Call ``probe`` repeatedly, and return its first result that is true. Raises DemoError after the deadline."""
+    def wait_for(self, probe: Callable[[], _Result | None], failure: str, timeout: float = _STEP_TIMEOUT_S) -> _Result:
+        """Poll ``probe`` and return its first truthy result. Raises DemoError on timeout."""
         deadline = time.monotonic() + timeout
         while not (result := probe()):
             self.check()
             if time.monotonic() > deadline:
                 raise DemoError(f"{failure} within {timeout:.0f} s")
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return result
 
     def _request(self, number: int, frame: FrameType | None) -> None:
@@ -372,7 +363,7 @@ class Reporter:
     def __exit__(self, *_: object) -> None:
         self._bar.stop()
 
-    def say(self, text: str) -> None:
+    def message(self, text: str) -> None:
         """Show a message."""
         if not self._bar.disable:
             self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
@@ -385,4 +376,4 @@ class Reporter:
             self._bar.update(self._task, completed=done, total=total)
         elif (steps := done * 10 // total) > self._steps_shown:
             self._steps_shown = steps
-            self.say(f"{done} of {total} lines are committed")
+            self.message(f"{done} of {total} lines are committed")

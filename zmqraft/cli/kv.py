@@ -1,20 +1,18 @@
-"""``zmqraft kv``: runs a replicated key-value store, and reads and changes it.
-
-Values are printed exactly as they were stored. A missing key prints nothing, and the exit status is 1.
-"""
+"""``zmqraft kv``: run and use a replicated key-value store."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Iterator
+from typing import Any
 
 import click
 
 from zmqraft.cli.options import (
     ClusterAddress,
+    OrderedGroup,
     cluster_options,
     encoding_option,
     json_option,
@@ -30,44 +28,49 @@ from zmqraft.replicated import Client, KeyValue, Observer
 from zmqraft.replicated.values import UnknownHereError
 from zmqraft.server.config.settings import Settings
 
-STATUS_ABSENT = 1
+_STATUS_NO_MATCH = 1
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
-
-
-def _revision_option(command: _Function) -> _Function:
-    return click.option(
-        "--revision",
-        type=click.IntRange(min=0),
-        metavar="N",
-        help="Change KEY only if it still has this revision, which get --json shows. 0 means that it does not exist.",
-    )(command)
+_revision_option = click.option(
+    "--revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Only if KEY has this revision (see get --json). 0 requires that it does not exist.",
+)
 
 
-@click.group()
+@click.group(cls=OrderedGroup)
 def kv() -> None:
-    """Use a replicated key-value store. A read sees every change that was acknowledged before it."""
+    """Run and use a replicated key-value store.
+
+    Reads are linearizable: they include every write acknowledged before them.
+    """
 
 
 @kv.command()
-@peer_options
 @www_option
+@peer_options
 def run(settings: Settings) -> int:
-    """Run the peer ID of a key-value store, like `zmqraft run`. Run every peer of the cluster with this command."""
+    """Run a peer of a key-value store.
+
+    Use this instead of 'zmqraft run' for every peer of the cluster.
+    """
     return run_peer(settings, lambda: [KeyValue()])
 
 
 @kv.command()
-@cluster_options
-@json_option("each value")
+@json_option
 @encoding_option
 @click.argument("key")
+@cluster_options
 def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
-    """Print the value of KEY. The exit status is 1 if there is none."""
+    """Print the value of KEY.
+
+    Exits with 1 if KEY does not exist.
+    """
     with _client(cluster) as client:
         value, revision = client.query(KeyValue.get_with_revision, key)
     if value is None:
-        return STATUS_ABSENT
+        return _STATUS_NO_MATCH
     output = Output()
     if as_json:
         output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value), encoding)})
@@ -77,14 +80,14 @@ def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
 
 
 @kv.command()
-@cluster_options
 @request_id_option
 @_revision_option
 @click.option(
-    "--ttl", "ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Delete KEY after this time."
+    "--ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Delete KEY after this time."
 )
 @click.argument("key")
 @click.argument("value", required=False)
+@cluster_options
 def put(
     cluster: ClusterAddress,
     key: str,
@@ -93,37 +96,43 @@ def put(
     revision: int | None,
     ttl: float | None,
 ) -> int:
-    """Store VALUE, or standard input, under KEY. Print the revision.
+    """Store VALUE, or standard input, under KEY.
 
-    The exit status is 1 if KEY has another revision than --revision.
+    Prints the new revision. Exits with 1 if --revision does not match.
     """
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with _client(cluster, request_id) as client:
         changed = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
     if not changed:
-        return STATUS_ABSENT
+        return _STATUS_NO_MATCH
     Output().line(str(changed))
     return 0
 
 
 @kv.command()
-@cluster_options
 @request_id_option
 @_revision_option
 @click.argument("key")
+@cluster_options
 def delete(cluster: ClusterAddress, key: str, request_id: bytes | None, revision: int | None) -> int:
-    """Remove KEY. The exit status is 1 if it had no value, or another revision than --revision."""
+    """Delete KEY.
+
+    Exits with 1 if KEY does not exist or --revision does not match.
+    """
     with _client(cluster, request_id) as client:
-        return 0 if client.apply(KeyValue.delete, key, revision=revision) else STATUS_ABSENT
+        return 0 if client.apply(KeyValue.delete, key, revision=revision) else _STATUS_NO_MATCH
 
 
 @kv.command()
-@cluster_options
-@json_option("each value")
+@json_option
 @encoding_option
 @click.argument("prefix", default="")
+@cluster_options
 def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> None:
-    """Print the keys that begin with PREFIX, in order. Each line has a key, a tab and the value."""
+    """List the keys that start with PREFIX, and their values.
+
+    Lines are sorted by key and tab-separated.
+    """
     with _client(cluster) as client:
         items = client.query(KeyValue.items, prefix)
     output = Output()
@@ -135,24 +144,23 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> 
 
 
 @kv.command()
-@cluster_options
-@json_option("each value")
+@json_option
 @encoding_option
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines.")
 @click.argument("prefix", default="")
+@cluster_options
 def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool, encoding: str) -> None:
-    """Print the keys that begin with PREFIX, and then every change of such a key. Each line has the revision, the key
-    and the value, separated by tabs.
+    """List the keys that start with PREFIX, then stream changes.
 
-    If a key is removed, its line ends after the key. If it changes several times within a moment, only the last change
-    may be printed.
+    Each line has the revision, key and value, separated by tabs. A deletion has no value. Rapid changes to one key may
+    be coalesced.
     """
     with _client(cluster) as client:
-        client.query(KeyValue.get, "")  # fails in time if this is no key-value store
-    with ZmqRaftClient(cluster.urls, secret=cluster.secret, keys=cluster.keys, timeout=cluster.timeout) as members:
-        peers = urls_with_keys(members.request_config().peers, cluster.listed_urls)
+        client.query(KeyValue.get, "")  # times out if the cluster is not a key-value store
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as members:
+        peers = urls_with_keys(members.request_config().peers, cluster.configured_urls)
     output, store = Output(), KeyValue()
-    with Observer(peers, store, secret=cluster.secret, keys=cluster.keys) as observer:
+    with Observer(peers, store, **cluster.credentials) as observer:
         for number, change in enumerate(store.watch(observer, prefix), 1):
             value = None if change.value is None else _as_bytes(change.value)
             if as_json:
@@ -168,13 +176,13 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
 
 @contextlib.contextmanager
 def _client(cluster: ClusterAddress, request_id: bytes | None = None) -> Iterator[Client]:
-    """Connect to the store. Its errors become messages for the user."""
+    """Connect to the store, and translate its exceptions into command errors."""
     try:
-        with Client(cluster.urls, secret=cluster.secret, keys=cluster.keys, timeout=cluster.timeout) as client:
+        with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
             yield client.options(request_id=request_id)
     except OutcomeUnknownError as error:
-        advice = f"to be sure, repeat it with --request-id {error.request_id.hex()}"
-        raise RequestTimeoutError(f"the change may still take effect; {advice}") from error
+        advice = f"retry it safely with --request-id {error.request_id.hex()}"
+        raise RequestTimeoutError(f"the write may still take effect; {advice}") from error
     except ZmqRaftError:
         raise
     except (ValueError, UnknownHereError) as error:
@@ -182,7 +190,7 @@ def _client(cluster: ClusterAddress, request_id: bytes | None = None) -> Iterato
 
 
 def _as_text(data: bytes) -> str | bytes:
-    """Return text if the data is UTF-8, so that Python programs find it under the same type as their own."""
+    """Decode valid UTF-8, so that Python applications read the value as ``str``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -190,5 +198,5 @@ def _as_text(data: bytes) -> str | bytes:
 
 
 def _as_bytes(value: Any) -> bytes:
-    """Return what to print for a value. Python programs can also store other types than text and bytes."""
+    """Format a value for output. Applications can store types other than ``str`` and ``bytes``."""
     return value if isinstance(value, bytes) else str(value).encode()

@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share."""
+"""Options and arguments shared by several commands."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import functools
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path, PurePath
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any
 
 import click
 
-from zmqraft.cli.output import ENCODINGS, LOG_FORMATS, LOG_LEVELS, configure_logging
+from zmqraft.cli.output import configure_logging
 from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
 from zmqraft.protocol.request_id import request_id_from_text
@@ -20,37 +20,16 @@ from zmqraft.server.config.loading import NAMESPACE_DEFAULT, load_for_clients, l
 from zmqraft.server.config.settings import PeerAddress
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
-#: The names to look for in the working directory if no file is given.
+#: Searched for in the working directory if no file is given.
 _CONFIG_FILE_NAMES = tuple(f"zmqraft.{suffix}" for suffix in ("yaml", "yml", "json", "hjson", "toml"))
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
-_namespace_option = click.option(
-    "--ns", "namespace", default=NAMESPACE_DEFAULT, show_default=True, help="The root key of the settings."
-)
-_config_option = click.option(
-    "-c",
-    "--config",
-    metavar="FILE",
-    envvar="ZMQRAFT_CONFIG",
-    help="Configuration file [default: ./zmqraft.yaml, .json, ...].",
-)
+class OrderedGroup(click.Group):
+    """A group that lists its commands in definition order instead of alphabetically."""
 
-
-def encoding_option(command: _Function) -> _Function:
-    """Give a command the option --encoding."""
-    return click.option(
-        "--encoding",
-        type=click.Choice(ENCODINGS),
-        default="text",
-        show_default=True,
-        help="How to show data in JSON. Data that is not UTF-8 is shown in base64 instead of text.",
-    )(command)
-
-
-def json_option(what: str) -> Callable[[_Function], _Function]:
-    """Give a command the option --json. ``what`` completes "Print a JSON object for"."""
-    return click.option("--json", "as_json", is_flag=True, help=f"Print a JSON object for {what}.")
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the names of the commands."""
+        return list(self.commands)
 
 
 def _parse_request_id(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes | None:
@@ -60,47 +39,60 @@ def _parse_request_id(ctx: click.Context, param: click.Parameter, value: str | N
         raise click.UsageError(f"--request-id: {error}") from None
 
 
-def request_id_option(command: _Function) -> _Function:
-    """Give a command the option --request-id."""
-    return click.option(
-        "--request-id",
-        metavar="ID",
-        callback=_parse_request_id,
-        help="The request id of the update. Repeating an update with the same id never applies it twice.",
-    )(command)
-
-
-# --- clients --------------------------------------------------------------------------------------------------------
+_namespace_option = click.option(
+    "--ns", "namespace", metavar="KEY", default=NAMESPACE_DEFAULT, show_default=True, help="Top-level key in that file."
+)
+_config_option = click.option(
+    "-c", "--config", metavar="FILE", envvar="ZMQRAFT_CONFIG", help="Configuration file.  [default: ./zmqraft.yaml]"
+)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
+encoding_option = click.option(
+    "--encoding",
+    type=click.Choice(("text", "base64", "hex")),
+    default="text",
+    help="Encoding of data with --json. The default, text, falls back to base64 for invalid UTF-8.",
+)
+request_id_option = click.option(
+    "--request-id",
+    metavar="ID",
+    callback=_parse_request_id,
+    help="Retries with the same ID are applied at most once.",
+)
 
 
 @dataclass(frozen=True)
 class ClusterAddress:
-    """The urls of some peers, the secret of the cluster, the path of the key file, and how long to wait for an answer.
-
-    The time is in seconds. ``config`` is the configuration file from which these come, if any, and its root key.
-    """
+    """How a client command connects to a cluster."""
 
     urls: tuple[str, ...]
     secret: bytes = field(repr=False)
     timeout: float
+    #: Path of the client's key file.
     keys: str | None = None
+    #: Path and top-level key of the configuration file, if one is used.
     config: tuple[str, str] | None = None
-    #: The peers in this file.
-    listed: tuple[PeerAddress, ...] = ()
+    #: The peers listed in that file.
+    configured_peers: tuple[PeerAddress, ...] = ()
 
     @property
-    def listed_urls(self) -> dict[str, str]:
-        """The urls of the peers in the configuration file, by id."""
-        return {peer.id: peer.url for peer in self.listed}
+    def configured_urls(self) -> dict[str, str]:
+        """The URLs in the configuration file, by peer ID."""
+        return {peer.id: peer.url for peer in self.configured_peers}
+
+    @property
+    def credentials(self) -> dict[str, Any]:
+        """The keyword arguments that authenticate a client."""
+        return {"secret": self.secret, "keys": self.keys}
 
 
-def cluster_options(command: _Function) -> Callable[..., Any]:
-    """Give a command the options that locate a cluster, and pass it a `ClusterAddress` as its first argument.
+def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the connection options to a command, and pass it a `ClusterAddress` as its first argument.
 
-    The urls, the secret and the keys come from the command line, then from the environment, then from a configuration
-    file. If the command has an argument called ``hosts``, its values are treated like those of --url.
+    The command line overrides the environment, which overrides the configuration file.
     """
 
+    @_config_option
+    @_namespace_option
     @click.option(
         "-u",
         "--url",
@@ -108,66 +100,52 @@ def cluster_options(command: _Function) -> Callable[..., Any]:
         multiple=True,
         metavar="URL",
         envvar="ZMQRAFT_URL",
-        help="The url of a peer, as tcp://host:port or just the host. Can be given several times. "
-        f"[default: {_URL_DEFAULT}]",
+        help=f"Peer to connect to, as [tcp://]HOST[:PORT]. Can be repeated.  [default: {_URL_DEFAULT}]",
     )
-    @click.option("-k", "--secret", metavar="TEXT", envvar="ZMQRAFT_SECRET", help="The cluster's secret.")
-    @click.option(
-        "--keys",
-        metavar="FILE",
-        envvar="ZMQRAFT_KEYS",
-        help="Your key file, if the cluster has keys (see zmqraft keys).",
-    )
-    @_config_option
-    @_namespace_option
+    @click.option("-k", "--secret", envvar="ZMQRAFT_SECRET", help="Cluster secret.")
+    @click.option("--keys", metavar="FILE", envvar="ZMQRAFT_KEYS", help="Your key file, for an encrypted cluster.")
     @click.option(
         "--timeout",
-        "timeout",
         type=click.FloatRange(min=0.001),
         default=10.0,
         show_default=True,
         metavar="SECONDS",
         envvar="ZMQRAFT_TIMEOUT",
-        help="How long to wait for the cluster before giving up.",
-    )
-    @click.option(
-        "-t", "timeout_ms", type=click.FloatRange(min=1), metavar="MS", help="Like --timeout, in milliseconds."
+        help="Request timeout.",
     )
     @functools.wraps(command)
     def with_cluster(
+        config: str | None,
+        namespace: str,
         urls: tuple[str, ...],
         secret: str | None,
         keys: str | None,
-        config: str | None,
-        namespace: str,
         timeout: float,
-        timeout_ms: float | None,
-        hosts: tuple[str, ...] = (),
         **arguments: Any,
     ) -> Any:
-        if config is None and not (urls or hosts) and any(Path(name).is_file() for name in _CONFIG_FILE_NAMES):
-            config = str(_checked_owner(find_config_file(Path())))
-        known, known_secret, known_keys = (
+        if config is None and not urls and any(Path(name).is_file() for name in _CONFIG_FILE_NAMES):
+            config = str(_check_owner(find_config_file(Path())))
+        peers, file_secret, file_keys = (
             load_for_clients(config, namespace=namespace) if config is not None else ((), b"", None)
         )
         cluster = ClusterAddress(
-            tuple(map(_parse_url, (*urls, *hosts))) or tuple(peer.url for peer in known) or (_URL_DEFAULT,),
-            known_secret if secret is None else os.fsencode(secret),
-            timeout if timeout_ms is None else timeout_ms / 1000,
-            known_keys if keys is None else keys,
+            tuple(map(_parse_url, urls)) or tuple(peer.url for peer in peers) or (_URL_DEFAULT,),
+            file_secret if secret is None else os.fsencode(secret),
+            timeout,
+            file_keys if keys is None else keys,
             None if config is None else (config, namespace),
-            known,
+            peers,
         )
         try:
             return command(cluster, **arguments)
         except RequestTimeoutError as error:
             if error.problem is None:
-                reason = f"no answer from {', '.join(split_key(url)[0] for url in cluster.urls)} within"
+                reason = f"no response from {', '.join(split_key(url)[0] for url in cluster.urls)} within"
             else:
-                reason = f"{error.problem}. Gave up after"
+                reason = f"{error.problem}. Timed out after"
             message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
             raise RequestTimeoutError(
-                f"{reason} {cluster.timeout:g} s: {message}. To find out more, run zmqraft doctor with the same options"
+                f"{reason} {timeout:g} s: {message}. For a diagnosis, run zmqraft doctor with the same options"
             ) from error
 
     return with_cluster
@@ -180,23 +158,28 @@ def _parse_url(text: str) -> str:
         raise ConfigurationError(f"--url: {error}") from None
 
 
-# --- peers ----------------------------------------------------------------------------------------------------------
+def peer_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that select a peer in a configuration file, and pass its `Settings` as the first argument.
 
-
-def peer_options(command: _Function) -> Callable[..., Any]:
-    """Give a command the options that name a peer in a configuration file, and pass it the peer's `Settings`.
-
-    If the command has options ``pub`` and ``www``, they override the file. This also sets up logging.
+    Also configures logging, and consumes the command's ``pub`` and ``www`` options, which override the file.
     """
 
     @_config_option
-    @click.option("-b", "--bind", metavar="URL", help="The url that the peer's socket binds. Overrides router.bind.")
     @_namespace_option
+    @click.option("-b", "--bind", metavar="URL", help="Address to listen on. Overrides router.bind.")
     @click.option(
-        "--log-level", type=click.Choice(LOG_LEVELS), default="warning", show_default=True, help="The lowest log level."
+        "--log-level",
+        type=click.Choice(("debug", "info", "warning", "error")),
+        default="warning",
+        metavar="LEVEL",
+        help="debug, info, warning (default) or error.",
     )
     @click.option(
-        "--log-format", type=click.Choice(LOG_FORMATS), default="text", show_default=True, help="The log format."
+        "--log-format",
+        type=click.Choice(("text", "json")),
+        default="text",
+        metavar="FORMAT",
+        help="text (default) or json.",
     )
     @click.argument("peer_id", metavar="[ID]", required=False)
     @functools.wraps(command)
@@ -223,23 +206,14 @@ def find_config_file(directory: Path) -> Path:
     """Return the configuration file in a directory. Raises ConfigurationError unless there is exactly one."""
     found = [directory / name for name in _CONFIG_FILE_NAMES if (directory / name).is_file()]
     if not found:
-        raise ConfigurationError(f"no configuration file: name one with -c, or create {_CONFIG_FILE_NAMES[0]} here")
+        raise ConfigurationError(f"no configuration file: pass one with -c, or create {_CONFIG_FILE_NAMES[0]} here")
     if len(found) > 1:
         raise ConfigurationError(f"several configuration files: choose one with -c ({', '.join(map(str, found))})")
     return found[0]
 
 
-def _checked_owner(path: Path) -> Path:
-    """Raise ConfigurationError if a file that nobody named could send our secret to the machine of another user."""
+def _check_owner(path: Path) -> Path:
+    """Reject an implicitly chosen file of another user, because it could direct the secret to that user's host."""
     if hasattr(os, "geteuid") and path.stat().st_uid not in (0, os.geteuid()):
-        raise ConfigurationError(f"{path} belongs to another user; to use it nevertheless, name it with -c")
+        raise ConfigurationError(f"{path} belongs to another user; to use it anyway, pass it with -c")
     return path
-
-
-def data_path(command: _Function) -> _Function:
-    """Give a command the argument PATH."""
-    return click.argument("path", metavar="PATH", type=click.Path(exists=True), callback=_normal_path)(command)
-
-
-def _normal_path(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    return str(PurePath(os.fsdecode(value)))

@@ -1,4 +1,4 @@
-"""What commands print: lines, JSON or raw bytes on standard output, and messages for people on standard error."""
+"""Command output: lines, tables, JSON or raw bytes on standard output, and notices and logs on standard error."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, BinaryIO
+from typing import Any
 
 import click
 import msgpack
@@ -19,19 +19,10 @@ import msgpack
 import zmqraft
 from zmqraft._accel import EXTENSIONS, PURE_REASON
 
-#: The ways to show data in JSON.
-ENCODINGS = ("text", "base64", "hex")
-LOG_LEVELS = ("debug", "info", "warning", "error")
-LOG_FORMATS = ("text", "json")
-
-#: The attributes of every log record. All others come from ``extra`` and become fields of the JSON object.
+#: The standard attributes of a log record. Any others come from ``extra`` and become JSON fields.
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _TABLE_WIDTH_MAX = 10_000
 _DEPTH_MAX = 100
-
-
-class OutputClosed(Exception):  # noqa: N818 - a signal to stop, not an error
-    """The reader of standard output has gone."""
 
 
 @contextlib.contextmanager
@@ -39,32 +30,29 @@ def _writing() -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:
-        raise OutputClosed from None
+        raise
     except OSError as error:
         raise click.ClickException(f"standard output: {error.strerror or error}") from None
 
 
 class Output:
-    """Standard output, in bytes. It is flushed before each `remark`, and at the end of the command.
+    """Binary standard output. Flushed before each `notice` and at the end of the command.
 
-    Every method raises OutputClosed if the reader has gone, and ClickException if writing fails, for example because
-    the disk is full or standard output is closed.
+    Methods raise BrokenPipeError if the reader has exited, and ClickException for any other write error.
     """
 
-    def __init__(self, stream: BinaryIO | None = None) -> None:
-        if stream is None:
-            if sys.stdout is None:
-                raise click.ClickException("standard output is closed")
-            stream = sys.stdout.buffer
-        self._stream = stream
+    def __init__(self) -> None:
+        if sys.stdout is None:
+            raise click.ClickException("standard output is closed")
+        self._stream = sys.stdout.buffer
 
     def write(self, data: bytes) -> None:
-        """Write bytes as they are."""
+        """Write raw bytes."""
         with _writing():
             self._stream.write(data)
 
     def line(self, data: bytes | str) -> None:
-        """Write a line. Add a newline unless the data ends with one. Paths that are not UTF-8 keep their bytes."""
+        """Write a line, adding the newline if it is missing. Non-UTF-8 paths keep their bytes."""
         if isinstance(data, str):
             data = data.encode("utf-8", "surrogateescape")
         self.write(data if data.endswith(b"\n") else data + b"\n")
@@ -74,29 +62,29 @@ class Output:
         self.write(json.dumps(record, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n")
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], numbers_from: int | None = None) -> None:
-        """Write a table: drawn on a terminal, otherwise as lines with aligned columns.
+        """Write a table: styled on a terminal, plain aligned columns otherwise.
 
-        Columns from ``numbers_from`` on are aligned to the right. A row may be shorter than ``columns``.
+        Columns from ``numbers_from`` on are right-aligned. A row may be shorter than ``columns``.
         """
         from rich.box import SIMPLE_HEAD
         from rich.console import Console
         from rich.table import Table
         from rich.text import Text
 
-        is_drawn = is_terminal()
-        table = Table(box=SIMPLE_HEAD if is_drawn else None, pad_edge=False)
+        styled = is_terminal()
+        table = Table(box=SIMPLE_HEAD if styled else None, pad_edge=False)
         for position, name in enumerate(columns):
             is_number = numbers_from is not None and position >= numbers_from
             table.add_column(name, justify="right" if is_number else "left", overflow="fold", no_wrap=position > 0)
         for row in rows:
             table.add_row(*map(Text, row))
-        drawn = io.StringIO()
-        Console(file=drawn, force_terminal=is_drawn, width=None if is_drawn else _TABLE_WIDTH_MAX).print(table)
-        for line in drawn.getvalue().splitlines():
+        buffer = io.StringIO()
+        Console(file=buffer, force_terminal=styled, width=None if styled else _TABLE_WIDTH_MAX).print(table)
+        for line in buffer.getvalue().splitlines():
             self.line(line.rstrip())
 
     def flush(self) -> None:
-        """Flush the buffer, so that the reader of a pipe gets the data now."""
+        """Flush the buffer."""
         with _writing():
             self._stream.flush()
 
@@ -106,28 +94,21 @@ def is_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 
-def remark(text: str) -> None:
-    """Print a message for the user on standard error, after everything that was written to standard output."""
+def notice(text: str) -> None:
+    """Print a message on standard error, after any pending output."""
     if sys.stdout is not None:
         Output().flush()
     click.echo(f"zmqraft: {text}", err=True)
 
 
 def describe_version() -> str:
-    """Return the version and whether the compiled modules are used, or why not."""
+    """Return the version and the build: compiled, or pure Python with the reason."""
     build = "compiled" if EXTENSIONS else f"pure Python: {PURE_REASON}"
     return f"zmqraft {zmqraft.__version__} ({build})"
 
 
-# --- data in JSON ---------------------------------------------------------------------------------------------------
-
-
 def encode_data(data: bytes, encoding: str) -> dict[str, str]:
-    """Return the fields of a JSON object that represent ``data``.
-
-    Data that is not UTF-8 is shown in base64, even if ``encoding`` is "text". The field "encoding" is left out for
-    text.
-    """
+    """Return the JSON fields for ``data``. The "text" encoding is implicit, and falls back to base64."""
     if encoding == "text":
         try:
             return {"data": data.decode()}
@@ -146,13 +127,13 @@ def decode_msgpack(data: bytes) -> Any:
         value = msgpack.unpackb(data, strict_map_key=False, timestamp=0)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
         raise ValueError(f"not a single MessagePack value: {error}") from None
-    return plain(value)
+    return to_json_value(value)
 
 
-def plain(value: object, depth: int = _DEPTH_MAX) -> Any:
+def to_json_value(value: object, depth: int = _DEPTH_MAX) -> Any:
     """Convert a MessagePack value for JSON without losing its type.
 
-    A value that JSON does not have becomes an object whose first key starts with ``$``. Raises ValueError if lists and
+    A type without a JSON equivalent becomes an object whose first key starts with ``$``. Raises ValueError if lists and
     maps are nested more than 100 deep.
     """
     if value is None or isinstance(value, (bool, int, str)):
@@ -168,15 +149,14 @@ def plain(value: object, depth: int = _DEPTH_MAX) -> Any:
     if depth == 0:
         raise ValueError(f"lists and maps are nested more than {_DEPTH_MAX} deep")
     if isinstance(value, (list, tuple)):
-        return [plain(item, depth - 1) for item in value]
+        return [to_json_value(item, depth - 1) for item in value]
     if isinstance(value, dict):
         if all(isinstance(key, str) for key in value):
-            return {key: plain(item, depth - 1) for key, item in value.items()}
-        return {"$map": [[plain(key, depth - 1), plain(item, depth - 1)] for key, item in value.items()]}
-    raise ValueError(f"JSON has no {type(value).__name__}")
-
-
-# --- the log --------------------------------------------------------------------------------------------------------
+            return {key: to_json_value(item, depth - 1) for key, item in value.items()}
+        return {
+            "$map": [[to_json_value(key, depth - 1), to_json_value(item, depth - 1)] for key, item in value.items()]
+        }
+    raise ValueError(f"{type(value).__name__} is not JSON serializable")
 
 
 class JsonFormatter(logging.Formatter):
@@ -198,7 +178,7 @@ class JsonFormatter(logging.Formatter):
 
 
 def configure_logging(level: str = "warning", log_format: str = "text") -> None:
-    """Send the log messages of the whole process to standard error, as text or as one JSON object per line."""
+    """Configure the root logger to write text or JSON lines to standard error."""
     handler = logging.StreamHandler(sys.stderr)
     text_formatter = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(JsonFormatter() if log_format == "json" else text_formatter)

@@ -1,6 +1,6 @@
-"""``zmqraft run``: runs one peer from its configuration file.
+"""``zmqraft run``: run one peer from its configuration file.
 
-Standard output gets a single line: the url of the peer, once it is ready. Programs that start peers wait for that line.
+The only line on standard output is the peer's URL, printed once it is ready. Scripts that start peers wait for it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zmqraft.cli.options import peer_options
-from zmqraft.cli.output import remark
+from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError, ZmqRaftError
 from zmqraft.server.config.settings import Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
@@ -33,58 +33,55 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_WAIT_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
-www_option = click.option("-w", "--www", metavar="URL", help="Serve the web monitor of the peer at this url.")
+www_option = click.option("-w", "--www", metavar="URL", help="Serve the dashboard, metrics and health checks here.")
 
 
 @click.command()
-@peer_options
-@click.option("-p", "--pub", metavar="URL", help="The url of the peer's broadcast socket.")
+@click.option("-p", "--pub", metavar="URL", help="Address of the peer's broadcast socket.")
 @www_option
 @click.option(
     "--object",
-    "names",
+    "class_names",
     multiple=True,
-    metavar="FILE.py:CLASS",
-    help="Hold a replicated object of this class, also as MODULE:CLASS. Can be given several times.",
+    metavar="CLASS",
+    help="Host a replicated object, given as MODULE:CLASS or FILE.py:CLASS. Can be repeated.",
 )
-def run(settings: Settings, names: tuple[str, ...]) -> int:
-    """Run the peer ID until it gets SIGTERM or SIGINT.
+@peer_options
+def run(settings: Settings, class_names: tuple[str, ...]) -> int:
+    """Run a peer until it receives SIGTERM or SIGINT.
 
-    ID and the options override the configuration file. The peer prints its url when it is ready. If its log is damaged,
-    it first fetches the damaged entries from the other peers.
+    ID and the options override the configuration file. The peer prints its URL once it is ready. If its log has corrupt
+    entries, it first fetches them from the other peers.
     """
-    if not names:
+    if not class_names:
         return run_peer(settings)
     from zmqraft.replicated import Replicated
     from zmqraft.server.runtime.offline import load_class
 
-    classes = [load_class(name, Replicated) for name in names]
+    classes = [load_class(name, Replicated) for name in class_names]
     return run_peer(settings, lambda: [cls() for cls in classes])
 
 
 def run_peer(settings: Settings, make_objects: Callable[[], Sequence[Replicated]] = tuple) -> int:
-    """Run a peer until it is asked to stop or fails. Return the exit status, which is 0 only if the peer was asked to
-    stop and did.
+    """Run a peer with the replicated objects from ``make_objects``. Return 0 after a clean shutdown, and 1 otherwise.
 
-    With ``make_objects``, the peer holds these replicated objects. Raises ConfigurationError if the settings are wrong.
-
-    The peer is restarted in two cases. If it finds a damaged entry in its log, the restart repairs the log first. If a
-    disk is full, it restarts when there is space again, and trusts only what is on the disk, as after any restart.
+    The peer restarts from its on-disk state in two cases: to repair a corrupt log entry, and when a full disk has free
+    space again.
     """
-    run = _Run(settings, make_objects)
+    supervisor = _Supervisor(settings, make_objects)
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, run.stop)
-    # The health checks must also answer while the peer starts or waits.
-    with _web_monitor(settings, lambda: run.owner), _watchdog(lambda: run.peer):
-        return _run_until_stopped(run, settings)
+        signal.signal(number, supervisor.stop)
+    # Health checks must also respond while the peer is starting or waiting for disk space.
+    with _web_monitor(settings, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
+        return _run_until_stopped(supervisor, settings)
 
 
 def _web_monitor(
-    settings: Settings, find: Callable[[], ZmqRaft | Node | None]
+    settings: Settings, get_peer: Callable[[], ZmqRaft | Node | None]
 ) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the peer's web monitor is served, if it has one."""
+    """Return a context manager that serves the web monitor, if it is enabled."""
     if not settings.webmonitor.enable:
         return contextlib.nullcontext()
     try:
@@ -94,97 +91,96 @@ def _web_monitor(
             f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or remove www and "
             "webmonitor.enable from the settings"
         ) from error
-    return serving(settings.webmonitor, find)
+    return serving(settings.webmonitor, get_peer)
 
 
-def _tell_systemd(message: bytes) -> None:
-    """Send a message to systemd if it runs this process as a service with ``Type=notify``; see sd_notify(3)."""
+def _notify_systemd(message: bytes) -> None:
+    """Send a message to systemd if this process is a ``Type=notify`` service; see sd_notify(3)."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         if address.startswith("@"):
             address = "\0" + address[1:]
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-                sender.settimeout(_WAIT_S)
+                sender.settimeout(_POLL_INTERVAL_S)
                 sender.sendto(message, address)
         except OSError as error:
             logger.warning("cannot send %s to systemd: %s", message.decode(), error)
 
 
 @contextlib.contextmanager
-def _watchdog(find: Callable[[], ZmqRaft | None]) -> Iterator[None]:
-    """Return a context in which systemd hears regularly that the peer takes its turns, if the service has a watchdog.
+def _watchdog(get_peer: Callable[[], ZmqRaft | None]) -> Iterator[None]:
+    """Send keep-alives to the systemd watchdog, if enabled, while the peer is responsive.
 
-    ``find`` returns None while the peer starts or waits, which may take long.
+    They are also sent while ``get_peer`` returns None, because a start or a wait for disk space may take long.
     """
-    limit = os.environ.get("WATCHDOG_USEC", "")
-    if not limit.isdecimal() or int(limit) == 0:
+    timeout_us = os.environ.get("WATCHDOG_USEC", "")
+    if not timeout_us.isdecimal() or int(timeout_us) == 0:
         yield
         return
-    end = threading.Event()
+    stopped = threading.Event()
 
     def watch() -> None:
-        while not end.wait(int(limit) / 2e6):
-            if (peer := find()) is not None:
-                # While the peer hangs, it does not answer, so systemd hears nothing and restarts the service.
+        while not stopped.wait(int(timeout_us) / 2e6):
+            if (peer := get_peer()) is not None:
+                # This blocks while the peer hangs, so systemd restarts the service.
                 wait([peer.status()])
-            _tell_systemd(b"WATCHDOG=1")
+            _notify_systemd(b"WATCHDOG=1")
 
     thread = threading.Thread(target=watch, name="zmqraft watchdog", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        end.set()
+        stopped.set()
         thread.join()
 
 
-def _run_until_stopped(run: _Run, settings: Settings) -> int:
-    damaged: set[int] = set()
+def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
+    repaired: set[int] = set()
     while True:
         try:
-            error = run.run_once()
+            error = supervisor.run_once()
         except StorageError as problem:
             if not is_disk_full(problem):
                 raise
             error = problem
-        if error is None or run.is_stopping:
+        if error is None or supervisor.is_stopping:
             return 0 if error is None else 1
         if is_disk_full(error):
-            logger.error("%s: a disk is full (%s); restarting when there is room", settings.id, error)
-            if not run.wait_for_space():
+            logger.error("%s: a disk is full (%s); restarting once space is available", settings.id, error)
+            if not supervisor.wait_for_space():
                 return 0
-            logger.warning("%s: there is room again; starting", settings.id)
-        elif isinstance(error, CorruptionError) and error.index is not None and error.index not in damaged:
-            damaged.add(error.index)
-            logger.error("%s: entry %d of the log is damaged; restarting to repair it", settings.id, error.index)
+            logger.warning("%s: disk space is available again; restarting", settings.id)
+        elif isinstance(error, CorruptionError) and error.index is not None and error.index not in repaired:
+            repaired.add(error.index)
+            logger.error("%s: entry %d of the log is corrupt; restarting to repair it", settings.id, error.index)
         else:
-            # The peer has already logged why it failed. If a repaired entry is damaged again, restarting does not help.
+            # The peer has logged the error. If a repaired entry is corrupt again, another restart would not help.
             return 1
 
 
-class _Run:
-    """Runs a peer, and notices when it should stop."""
+class _Supervisor:
+    """Runs a peer until it fails or a signal arrives."""
 
     def __init__(self, settings: Settings, make_objects: Callable[[], Sequence[Replicated]]) -> None:
         self.is_stopping = False
-        #: The peer, or the objects that it holds. None while there is none.
+        #: The running peer, or the node that hosts its objects.
         self.owner: ZmqRaft | Node | None = None
         self.peer: ZmqRaft | None = None
         self._settings = settings
         self._make_objects = make_objects
-        self._has_said_url = False
-        # Wakes up the main thread. A signal handler may put into a SimpleQueue at any time. Setting an Event could
-        # deadlock.
+        self._announced = False
+        # Wakes the main thread. Unlike Event.set, SimpleQueue.put cannot deadlock in a signal handler.
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def stop(self, number: int, frame: types.FrameType | None) -> None:
-        """Handle a signal. The second signal of a kind kills the process at once."""
+        """Handle a signal. A second one of the same kind kills the process."""
         signal.signal(number, signal.SIG_DFL)
         self.is_stopping = True
         self._wake.put(None)
 
     def run_once(self) -> BaseException | None:
-        """Run the peer until it ends. Return the error if it failed after it had started, otherwise None."""
+        """Run the peer until it stops. Return its error if it failed after starting."""
         from zmqraft.server.runtime.builder import build_peer
 
         owner: ZmqRaft | Node
@@ -196,20 +192,20 @@ class _Run:
             else:
                 owner = peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
         except ClosedError:
-            # The peer was asked to stop while its log was being repaired.
+            # A signal arrived during log repair.
             return None
         peer.on("close", lambda *_: self._wake.put(None))
         try:
             with contextlib.closing(owner):
                 owner.start()
                 self.owner, self.peer = owner, peer
-                if not self._has_said_url:
+                if not self._announced:
                     click.echo(peer.url)
-                    _tell_systemd(b"READY=1")
-                    self._has_said_url = True
+                    _notify_systemd(b"READY=1")
+                    self._announced = True
                     if self._settings.own_address is None and peer.id not in peer.peers:
-                        command = f"zmqraft config -c FILE --add {shlex.quote(peer.url)}"
-                        remark(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
+                        command = f"zmqraft member add -c FILE {shlex.quote(peer.url)}"
+                        notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
                 while not self.is_stopping and not peer.wait_closed(0):
                     self._wait()
         except ZmqRaftError:
@@ -220,10 +216,10 @@ class _Run:
         return peer.error
 
     def wait_for_space(self) -> bool:
-        """Wait until every disk with data of the peer has space. Return False if the peer is asked to stop first."""
+        """Wait until all of the peer's disks have free space. Return False if a signal arrives first."""
         data = self._settings.data
-        folders = {str(path.parent) for path in (data.log_path, data.raft_path, data.snapshot_path)}
-        disks = [DiskSpace(OS_FILE_SYSTEM, folder) for folder in sorted(folders)]
+        directories = {str(path.parent) for path in (data.log_path, data.raft_path, data.snapshot_path)}
+        disks = [DiskSpace(OS_FILE_SYSTEM, directory) for directory in sorted(directories)]
         while not self.is_stopping:
             with contextlib.suppress(OSError):
                 if not any(disk.shortage() for disk in disks):
@@ -232,9 +228,9 @@ class _Run:
         return False
 
     def _wait(self) -> None:
-        """Wait until something happens, but only for a second.
+        """Wait for a wakeup, with a timeout.
 
         A signal that arrives just before the wait does not interrupt it, and its Python handler runs only afterwards.
         """
         with contextlib.suppress(queue.Empty):
-            self._wake.get(timeout=_WAIT_S)
+            self._wake.get(timeout=_POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""``zmqraft top``: shows live how all members of a cluster are doing."""
+"""``zmqraft top``: a live terminal dashboard for a cluster."""
 
 from __future__ import annotations
 
@@ -28,16 +28,15 @@ from zmqraft.errors import RequestError
 from zmqraft.monitor.cluster import watch
 from zmqraft.protocol.url import split_key
 
-# Windows has neither. There, `top` prints one table.
+# Missing on Windows, where `top` prints the table once.
 with contextlib.suppress(ImportError):
     import termios
     import tty
 
 _COLUMNS = ("id", "url", "state", "term", "applied", "behind", "commits/s", "sync", "round trip", "free disk")
 _NUMBERS_FROM = 3
-#: How long the question who the members are may take, in seconds.
-_PATIENCE_S = IdleTimeout(1.0)
-#: Rates need two answers.
+_MEMBERS_TIMEOUT_S = IdleTimeout(1.0)
+#: Rates need two samples.
 _ROUNDS = 2
 #: Longer details, such as histograms, would fill the terminal.
 _DETAIL_SIZE_MAX = 50
@@ -47,62 +46,62 @@ _HELP = "q quit   p pause   s sort by the next column   i inspect the next peer"
 @click.command()
 @cluster_options
 def top(cluster: ClusterAddress) -> int:
-    """Show live how every peer is doing.
+    """Show a live dashboard in the terminal.
 
     Press p to pause, s to sort by the next column, i to inspect a peer, and q to quit. If the output is not a terminal,
-    print what there is to see after a second.
+    samples the cluster for a second and prints the table once.
     """
     is_live = is_terminal() and sys.stdin.isatty() and "termios" in globals()
-    # The default loop of Windows does not work with ZeroMQ.
+    # The default event loop on Windows does not work with ZeroMQ.
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         return runner.run(_show(cluster) if is_live else _print(cluster))
 
 
 @dataclass
 class _Member:
-    """What is known about one member."""
+    """The latest status of one member."""
 
     url: str
     status: Mapping[str, Any] | None = None
     error: str = ""
-    #: Commits per second, and the mean time of a sync in seconds, both since the answer before.
+    #: Commits per second, and the mean sync duration in seconds, since the previous sample.
     commits: float | None = None
     sync: float | None = None
-    answered_at: float = 0.0
+    updated_at: float = 0.0
 
-    def take(self, answer: Mapping[str, Any], now: float) -> None:
-        self.error = answer.get("error", "")
-        if "status" not in answer:
+    def update(self, response: Mapping[str, Any], now: float) -> None:
+        self.error = response.get("error", "")
+        if "status" not in response:
             return
-        before, status = self.status, answer["status"]
+        before, status = self.status, response["status"]
         if before is not None:
-            self.commits = (status["commitIndex"] - before["commitIndex"]) / (now - self.answered_at)
+            self.commits = (status["commitIndex"] - before["commitIndex"]) / (now - self.updated_at)
             if "syncSeconds" in status and "syncSeconds" in before:
                 new, old = status["syncSeconds"], before["syncSeconds"]
                 count = sum(new["counts"]) - sum(old["counts"])
                 self.sync = (new["sum"] - old["sum"]) / count if count > 0 else None
-        self.status, self.answered_at = status, now
+        self.status, self.updated_at = status, now
 
 
-class _Board:
-    """All members, and how to show them."""
+class _Dashboard:
+    """The state and rendering of the table."""
 
     def __init__(self) -> None:
         self.members: dict[str, _Member] = {}
-        #: The latest changes of the leader, newest first; see `merged`.
+        #: Recent leader changes, newest first; see `merged`.
         self.changes: Sequence[tuple[float, str, str]] = ()
         self.sorted_by = 0
         self.inspected: str | None = None
         self.is_paused = False
 
-    def take(self, event: Mapping[str, Any]) -> None:
-        """Note a message of `watch`."""
+    def update(self, event: Mapping[str, Any]) -> None:
+        """Apply an event from `watch`."""
         if "members" in event:
             self.changes = event["leaders"]
             urls = event["members"]
             self.members = {peer_id: self.members.get(peer_id, _Member(url)) for peer_id, url in urls.items()}
         else:
-            self.members[event["id"]].take(event, time.monotonic())
+            self.members[event["id"]].update(event, time.monotonic())
 
     def _leader(self) -> tuple[str, Mapping[str, Any]] | None:
         leaders = [
@@ -113,14 +112,14 @@ class _Board:
         return max(leaders, key=lambda leader: leader[:2])[1:] if leaders else None
 
     def title(self) -> str:
-        """Return who leads, and how many peers answer."""
+        """Return the leader and the number of responsive peers."""
         leader = self._leader()
-        answering = sum(each.status is not None and not each.error for each in self.members.values())
-        who = "there is no leader" if leader is None else f"{leader[0]} leads in term {leader[1]['currentTerm']}"
-        return f"{who}; {answering} of {len(self.members)} peers answer"
+        up = sum(each.status is not None and not each.error for each in self.members.values())
+        text = "no leader" if leader is None else f"leader: {leader[0]} (term {leader[1]['currentTerm']})"
+        return f"{text}; {up} of {len(self.members)} peers up"
 
     def history(self) -> list[str]:
-        """Return a line for each of the latest changes of the leader."""
+        """Return a line for each recent leader change."""
         return [
             f"{datetime.fromtimestamp(seconds).isoformat(' ', 'seconds')}  {what}: {reason}"
             for seconds, what, reason in self.changes
@@ -136,15 +135,15 @@ class _Board:
     def _row(
         self, peer_id: str, member: _Member, leader: tuple[str, Mapping[str, Any]] | None
     ) -> list[tuple[Any, str]]:
-        """Return the cells of a row: what to sort by, and the text. Large numbers come first."""
-        status, (place, _) = member.status, split_key(member.url)
+        """Return the cells of a row as (sort key, text). Numbers sort in descending order."""
+        status, (address, _) = member.status, split_key(member.url)
         if status is None or member.error:
-            return [(peer_id, peer_id), (place, place), (2, member.error or "waiting"), *[(0.0, "")] * 7]
+            return [(peer_id, peer_id), (address, address), (2, member.error or "waiting"), *[(0.0, "")] * 7]
         behind = None if leader is None else max(leader[1]["commitIndex"] - status["lastApplied"], 0)
         follower = {} if leader is None else leader[1].get("followers", {}).get(peer_id, {})
         return [
             (peer_id, peer_id),
-            (place, place),
+            (address, address),
             (int(status["state"] != "Leader"), status["state"].lower()),
             _number(status["currentTerm"]),
             _number(status["lastApplied"]),
@@ -159,17 +158,17 @@ class _Board:
         self.sorted_by = (self.sorted_by + 1) % len(_COLUMNS)
 
     def inspect_next(self) -> None:
-        """Show the details of the next peer, and after the last one those of none."""
+        """Show the details of the next peer, or hide them after the last one."""
         ids = [None, *sorted(self.members)]
         self.inspected = ids[(ids.index(self.inspected) + 1) % len(ids)] if self.inspected in ids else None
 
-    def drawn(self) -> Group:
-        """Return everything for a terminal."""
+    def render(self) -> Group:
+        """Render the full screen."""
         table = Table(box=None, pad_edge=False)
         for position, name in enumerate(_COLUMNS):
             style = "bold underline" if position == self.sorted_by else "bold"
             justify: JustifyMethod = "right" if position >= _NUMBERS_FROM else "left"
-            # On a narrow terminal, the urls make room for the rest.
+            # On a narrow terminal, only the URL column shrinks.
             table.add_column(Text(name, style), justify=justify, no_wrap=name != "url", overflow="ellipsis")
         for row in self.rows():
             table.add_row(*map(Text, row))
@@ -188,7 +187,7 @@ class _Board:
 
 
 def _details(status: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each value in a status that says something and is short."""
+    """Yield a line for each short, non-empty value in a status."""
     for name, value in status.items():
         text = json.dumps(round(value, 3) if isinstance(value, float) else value)
         if value not in (None, [], {}) and len(text) <= _DETAIL_SIZE_MAX:
@@ -209,55 +208,54 @@ def _milliseconds(seconds: float) -> str:
 
 @contextlib.asynccontextmanager
 async def _watching(cluster: ClusterAddress) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
-    """Watch all members. Until the cluster tells who they are, watch the urls that the user has named."""
+    """Watch all members. Until the member list is available, watch the URLs that the user gave."""
     members = {split_key(url)[0]: url for url in cluster.urls}
     async with contextlib.AsyncExitStack() as stack:
         clients = [
-            await stack.enter_async_context(ZmqRaftPeerClient(url, secret=cluster.secret, keys=cluster.keys))
-            for url in cluster.urls
+            await stack.enter_async_context(ZmqRaftPeerClient(url, **cluster.credentials)) for url in cluster.urls
         ]
 
         async def find_members() -> dict[str, str]:
             nonlocal members
-            asking = [asyncio.ensure_future(client.request_config(timeout=_PATIENCE_S)) for client in clients]
-            for answer in asyncio.as_completed(asking):
+            requests = [asyncio.ensure_future(client.request_config(timeout=_MEMBERS_TIMEOUT_S)) for client in clients]
+            for response in asyncio.as_completed(requests):
                 with contextlib.suppress(RequestError):
-                    info = await answer
+                    info = await response
                     members = dict(info.peers)
                     if info.leader_id is not None:
                         break
-            for question in asking:
-                question.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            for request in requests:
+                request.cancel()
+            await asyncio.gather(*requests, return_exceptions=True)
             return members
 
-        events = watch(find_members, lambda _, url: ZmqRaftPeerClient(url, secret=cluster.secret, keys=cluster.keys))
+        events = watch(find_members, lambda _, url: ZmqRaftPeerClient(url, **cluster.credentials))
         yield await stack.enter_async_context(contextlib.aclosing(events))
 
 
 async def _print(cluster: ClusterAddress) -> int:
-    """Print one table, as soon as every peer was asked twice. Return the exit status, like ``zmqraft info``."""
-    board, rounds = _Board(), 0
+    """Print the table after two polls. Return 1 if a peer does not respond, like ``zmqraft status``."""
+    dashboard, rounds = _Dashboard(), 0
     async with _watching(cluster) as events:
         async for event in events:
             rounds += "members" in event
             if rounds > _ROUNDS:
                 break
-            board.take(event)
+            dashboard.update(event)
     output = Output()
-    output.line(board.title())
-    output.table(_COLUMNS, board.rows(), _NUMBERS_FROM)
-    for line in ("", *board.history()) if board.changes else ():
+    output.line(dashboard.title())
+    output.table(_COLUMNS, dashboard.rows(), _NUMBERS_FROM)
+    for line in ("", *dashboard.history()) if dashboard.changes else ():
         output.line(line)
-    return 1 if any(member.error for member in board.members.values()) else 0
+    return 1 if any(member.error for member in dashboard.members.values()) else 0
 
 
 async def _show(cluster: ClusterAddress) -> int:
     """Draw the table every second, until the user quits."""
-    board, keys = _Board(), asyncio.Queue[str]()
+    dashboard, keys = _Dashboard(), asyncio.Queue[str]()
     asyncio.get_running_loop().add_reader(0, lambda: keys.put_nowait(os.read(0, 1).decode(errors="replace") or "q"))
-    with _single_keys(), Live(screen=True, auto_refresh=False) as live:
-        watching = asyncio.ensure_future(_follow(cluster, board, live))
+    with _cbreak_mode(), Live(screen=True, auto_refresh=False) as live:
+        watching = asyncio.ensure_future(_follow(cluster, dashboard, live))
         try:
             while True:
                 pressed = asyncio.ensure_future(keys.get())
@@ -268,28 +266,28 @@ async def _show(cluster: ClusterAddress) -> int:
                 if key in ("q", "\x1b"):
                     return 0
                 if key in ("p", " "):
-                    board.is_paused = not board.is_paused
+                    dashboard.is_paused = not dashboard.is_paused
                 elif key == "s":
-                    board.sort_by_next()
+                    dashboard.sort_by_next()
                 elif key == "i":
-                    board.inspect_next()
-                live.update(board.drawn(), refresh=True)
+                    dashboard.inspect_next()
+                live.update(dashboard.render(), refresh=True)
         finally:
             watching.cancel()
             await asyncio.wait([watching])
 
 
-async def _follow(cluster: ClusterAddress, board: _Board, live: Live) -> None:
+async def _follow(cluster: ClusterAddress, dashboard: _Dashboard, live: Live) -> None:
     async with _watching(cluster) as events:
         async for event in events:
-            if not board.is_paused:
-                board.take(event)
-                live.update(board.drawn(), refresh=True)
+            if not dashboard.is_paused:
+                dashboard.update(event)
+                live.update(dashboard.render(), refresh=True)
 
 
 @contextlib.contextmanager
-def _single_keys() -> Iterator[None]:
-    """Pass on each key at once, without showing it."""
+def _cbreak_mode() -> Iterator[None]:
+    """Read keys unbuffered and without echo."""
     before = termios.tcgetattr(0)
     tty.setcbreak(0)
     try:

@@ -86,7 +86,7 @@ class Failure(enum.Enum):
     OTHER_KEY = "uses keys, but keeps closing handshakes for the key {key}: check that this is its public key"
     KEY_REFUSED = (
         "does not accept the key of this program: add its public key, {own_key}, to {authorized} on the peers, or, if "
-        "it is a peer itself, make it a member with zmqraft config"
+        "it is a peer itself, make it a member with zmqraft member add"
     )
 
     @property

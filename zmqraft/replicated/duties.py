@@ -299,7 +299,7 @@ class Duties:
                 text += f"; {' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} not responding"
         else:
             # With keys, the members refuse this peer.
-            text = "waiting for the members; if they run, add this peer to them with zmqraft config --add"
+            text = "waiting for the members; if they run, add this peer to them with zmqraft member add"
         if text != self._said:
             self._said = text
             logger.warning("%s: %s", node.replica.id, text)

@@ -1,4 +1,4 @@
-"""``zmqraft bootstrap``, and what ``zmqraft doctor`` says about peers without data."""
+"""``zmqraft bootstrap``, and the findings of ``zmqraft doctor`` for peers without data."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from zmqraft.protocol import new_request_id
 
 def advice(cluster: ProcessCluster, problem: str) -> str:
     findings = map(json.loads, run_command("doctor", "--json", "-c", cluster.config).stdout.splitlines())
-    return " ".join(f"{each['wrong']} {each['remedy']}" for each in findings if each["problem"] == problem)
+    return " ".join(f"{each['message']} {each['remedy']}" for each in findings if each["problem"] == problem)
 
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["secret", "keys"])
-def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has_keys: bool) -> None:
+def test_partial_bootstrap_then_loss_of_two_disks(tmp_path: Path, has_keys: bool) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=has_keys) as cluster:
         cluster.start("1", "2")
         cluster.running["1"].wait_logged("waiting for 3")
@@ -41,22 +41,22 @@ def test_from_a_partial_first_start_to_the_loss_of_two_disks(tmp_path: Path, has
         result = run_command("bootstrap", "-c", cluster.config)
         assert result.returncode == 1
         assert b"with data on 3" in result.stderr
-        wait_for(lambda: "zmqraft recover" in advice(cluster, "majority without data"), "the remedy")
+        wait_for(lambda: "zmqraft data recover" in advice(cluster, "quorum without data"), "the remedy")
 
         cluster.stop("3")
-        assert run_command("recover", "-c", cluster.config, "--yes", "3").returncode == 0
+        assert run_command("data", "recover", "-c", cluster.config, "--yes", "3").returncode == 0
         cluster.start("3")
         client = cluster.client()
         wait_for(lambda: len(client.request_config().peers) == 3, "the promotion of 1 and 2")
         cluster.check_logs(client.request_update(None, b"later"), {request_id: index})
 
 
-def test_the_advice_for_a_removed_peer_whose_key_is_refused(tmp_path: Path) -> None:
-    """It hears from nobody, so it knows neither of the cluster nor of its removal."""
+def test_doctor_explains_removed_peer_with_rejected_key(tmp_path: Path) -> None:
+    """The peer receives no messages, so it cannot learn about the cluster or its own removal."""
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         cluster.start()
         cluster.wait_applied(cluster.client().request_update(None, b"first"))
-        assert run_command("config", "-c", cluster.config, "-d", "3", "--timeout", "60").returncode == 0
+        assert run_command("member", "remove", "-c", cluster.config, "3", "--timeout", "60").returncode == 0
         cluster.stop("3")
         shutil.rmtree(tmp_path / "data" / "3")
         cluster.start("3")

@@ -1,4 +1,4 @@
-"""``zmqraft compact`` compacts the log of a stopped peer, which then starts from it."""
+"""``zmqraft data compact`` on the log of a stopped peer."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def configure(tmp_path: Path, count: int = 1, **compact: Any) -> Path:
 
 
 def fill(tmp_path: Path, count: int) -> None:
-    """Write ``count`` entries, and 32 entries of the next day, so that the earlier request ids are forgotten."""
+    """Write ``count`` entries, and 32 entries of the next day, so that the earlier request IDs expire."""
     log = FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap", capacity=8)
     entries = [make_entry(at, 1, b"%d" % at) for at in range(1, count + 33)]
     for position, entry in enumerate(entries[count:], count):
@@ -76,16 +76,16 @@ def files_of(tmp_path: Path) -> list[str]:
     return sorted(map(str, (tmp_path / "data/a/log").rglob("*.rlog")))
 
 
-def test_a_peer_that_is_alone(tmp_path: Path, machine: str) -> None:
+def test_single_peer(tmp_path: Path, machine: str) -> None:
     config = configure(tmp_path, state={"path": machine, "options": {"level": 9}})
     fill(tmp_path, 20)
     files = files_of(tmp_path)
-    result = run_command("compact", "-c", config, "a")
+    result = run_command("data", "compact", "-c", config, "a")
     assert (result.returncode, result.stdout.decode().split()) == (0, files[:2])
     assert b"wrote a snapshot up to index 20, term 1, " in result.stderr
     assert b"index files that --prune would delete: 2" in result.stderr
     assert files_of(tmp_path) == files
-    result = run_command("compact", "-c", config, "--prune", "a")
+    result = run_command("data", "compact", "-c", config, "--prune", "a")
     assert (result.returncode, result.stdout.decode().split()) == (0, files[:2])
     assert b"nothing to compact: there is a snapshot up to index 20" in result.stderr
     assert files_of(tmp_path) == files[2:]
@@ -93,22 +93,22 @@ def test_a_peer_that_is_alone(tmp_path: Path, machine: str) -> None:
     with build_peer(settings) as peer:
         peer.update(b"more").result(WAIT_TIMEOUT_S)
         assert peer.engine.last_applied == 54
-        assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "in use by another process")
-    # The new ids are remembered, so only force compacts their entries.
+        assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "in use by another process")
+    # The new request IDs have not expired, so only --force compacts their entries.
     for flags, index in (((), 20), (("--force",), 55)):
-        result = run_command("compact", "-c", config, *flags, "a")
+        result = run_command("data", "compact", "-c", config, *flags, "a")
         assert (result.returncode, b"index %d, " % index in result.stderr) == (0, True), result.stderr
         with build_peer(settings) as peer:
-            wait_for(lambda peer=peer: peer.state == "leader", "the peer to lead")
+            wait_for(lambda peer=peer: peer.state == "leader", "a leader")
     log = FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap")
     assert log.snapshot.context.peers == [("a", settings.peers[0].url)]
     log.close()
 
 
-def test_a_member_of_a_cluster_needs_to_be_told_what_is_committed(tmp_path: Path, machine: str) -> None:
+def test_member_needs_commit_index(tmp_path: Path, machine: str) -> None:
     config = configure(tmp_path, 3)
     fill(tmp_path, 20)
-    command = ("compact", "-c", config, "-s", machine, "a")
+    command = ("data", "compact", "-c", config, "-s", machine, "a")
     assert_fails_in_one_line(run_command(*command), "it is not known which of the entries 1 to 52 are committed")
     assert_fails_in_one_line(run_command(*command, "--index", "53"), "index 53 is outside of the log")
     result = run_command(*command, "--index", "9")
@@ -132,16 +132,16 @@ def test_a_member_of_a_cluster_needs_to_be_told_what_is_committed(tmp_path: Path
         ("{}/lines.py:Bare", "Bare does not implement snapshot()"),
     ],
 )
-def test_mistakes(tmp_path: Path, machine: str, name: str | None, part: str) -> None:
+def test_invalid_state_machine(tmp_path: Path, machine: str, name: str | None, part: str) -> None:
     config = configure(tmp_path)
     fill(tmp_path, 5)
     named = [] if name is None else ["-s", name.format(tmp_path)]
-    assert_fails_in_one_line(run_command("compact", "-c", config, *named, "a"), part)
-    assert_fails_in_one_line(run_command("compact", "-c", config, "-s", machine, "b"), "b")
+    assert_fails_in_one_line(run_command("data", "compact", "-c", config, *named, "a"), part)
+    assert_fails_in_one_line(run_command("data", "compact", "-c", config, "-s", machine, "b"), "b")
 
 
-def test_options_that_do_not_fit_and_a_log_that_is_not_there(tmp_path: Path, machine: str) -> None:
+def test_missing_log_and_invalid_options(tmp_path: Path, machine: str) -> None:
     config = configure(tmp_path, state={"path": machine, "options": {"speed": 1}})
-    assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "there is no log at")
+    assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "there is no log at")
     fill(tmp_path, 5)
-    assert_fails_in_one_line(run_command("compact", "-c", config, "a"), "does not accept the options ['speed']")
+    assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "does not accept the options ['speed']")

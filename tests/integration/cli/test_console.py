@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from support.command import assert_fails_in_one_line, run_command
+from support.command import run_command
 from support.local_cluster import SECRET, running_cluster
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
@@ -23,21 +23,20 @@ def _own_environment() -> Any:
         yield
 
 
-def test_commands_from_a_pipe(tmp_path: Path) -> None:
+def test_piped_commands(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,):
         options = ("--url", peer.url, "--secret", SECRET.decode(), "--timeout", "60")
         result = run_command(
-            "console", *options, input=b"update 'two  words'\n\n# a remark\ninfo --json\nquit\nnever\n"
+            "console", *options, input=b"log append 'two  words'\n\n# a comment\nstatus --json\nquit\nnever\n"
         )
         index, info = result.stdout.decode().splitlines()
         assert (int(index) > 0, peer.url in info, result.returncode) == (True, True, 0)
-        result = run_command("console", *options, input=f"'\nnever\nread --from {index}\n".encode())
+        result = run_command("console", *options, input=f"'\nnever\nlog read --from {index}\n".encode())
         assert (result.stdout, result.returncode) == (b"two  words\n", 1)
         assert len(result.stderr.splitlines()) == 2
-    assert_fails_in_one_line(run_command("console", "x"), "unexpected extra argument")
 
 
-def test_the_prompt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompt_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("prompt_toolkit")
     from prompt_toolkit.input import create_pipe_input
     from prompt_toolkit.output import DummyOutput
@@ -50,7 +49,9 @@ def test_the_prompt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "+info" in (tmp_path / "zmqraft" / "console_history").read_text()
 
 
-def test_without_prompt_toolkit(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_prompt_toolkit_suggests_extra(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setitem(sys.modules, "prompt_toolkit", None)
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
     assert main(["console"]) == 1

@@ -1,4 +1,4 @@
-"""``zmqraft demo`` with little input, and what it leaves behind."""
+"""``zmqraft demo`` with small inputs, and its cleanup."""
 
 from __future__ import annotations
 
@@ -13,10 +13,17 @@ import pytest
 
 from support.command import assert_fails_in_one_line, run_command
 from support.process import ZMQRAFT, Process
-from zmqraft.cli.demo import Reporter, bundled_text
+from zmqraft.cli.demo import Reporter
 from zmqraft.cli.output import describe_version
 
-EVENTS = ["starting three peers", " leads; replicating ", "killed the leader, ", " leads now", "started ", "identical"]
+EVENTS = [
+    "starting three peers",
+    " is the leader",
+    "killed the leader, ",
+    " is the new leader",
+    "started ",
+    "identical",
+]
 
 
 @pytest.fixture
@@ -30,53 +37,54 @@ def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_a_file_is_replicated_and_comes_back(tmp_path: Path, temporary: dict[str, str]) -> None:
+def test_replicates_user_file(tmp_path: Path, temporary: dict[str, str]) -> None:
     path = tmp_path / "input"
     path.write_bytes(b"\n\nsome\r\n\xff\n" * 100 + b"the end, without a newline")
-    with Process(*ZMQRAFT, "demo", "--input", path, "--keep", env=temporary) as process:
+    with Process(*ZMQRAFT, "demo", path, "--keep", env=temporary) as process:
         assert process.finish() == 0, process
     output = "\n".join(process.output)
     for event in EVENTS:
         assert event in output
     assert output.count("identical, each line exactly once") == 4
     (directory,) = (tmp_path / "tmp").iterdir()
-    assert process.log == [f"zmqraft: the data of the peers is in {directory}"]
+    assert process.log == [f"zmqraft: the peers' data is in {directory}"]
     assert {"a", "b", "c", "zmqraft.json"} <= set(os.listdir(directory))
 
 
-@pytest.mark.parametrize("holds", [True, False])
-def test_the_result_can_be_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
+@pytest.mark.parametrize("ok", [True, False])
+def test_json_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ok: bool) -> None:
     def replicate(directory: Path, lines: list[bytes], *_: Any) -> dict[str, Any]:
-        return {"holds": holds, "lines": len(lines)}
+        return {"ok": ok, "lines": len(lines)}
 
     monkeypatch.setattr("zmqraft.cli.demo._replicate", replicate)
     (tmp_path / "input").write_bytes(b"1\n2\n3\n4\n")
-    result = run_command("demo", "--input", tmp_path / "input", "--json")
+    result = run_command("demo", tmp_path / "input", "--json")
     found = json.loads(result.stdout)
-    assert found == {"holds": holds, "lines": 4}
-    assert result.returncode == (0 if holds else 1)
+    assert found == {"ok": ok, "lines": 4}
+    assert result.returncode == (0 if ok else 1)
 
 
-def test_a_terminal_gets_a_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     reading, terminal = os.openpty()
     with os.fdopen(terminal, "w") as stream:
         monkeypatch.setattr(sys, "stdout", stream)
         monkeypatch.setenv("TERM", "xterm")
         with Reporter() as reporter:
-            reporter.say("b leads now")
+            reporter.message("b is the leader")
             reporter.progress(20, 20)
         stream.flush()
         shown = b""
-        while b"20/20" not in shown:  # the terminal passes on one piece at a time
+        while b"20/20" not in shown:  # a pty read may be partial
             shown += os.read(reading, 65536)
     os.close(reading)
-    assert b"b leads now" in shown
+    assert b"b is the leader" in shown
 
 
-def test_nothing_is_left_of_a_demo_that_is_interrupted(temporary: dict[str, str]) -> None:
+def test_interrupt_cleans_up(temporary: dict[str, str]) -> None:
     with Process(*ZMQRAFT, "demo", env=temporary) as process:
         assert process.readline().startswith(f"{describe_version()}: starting three peers in ")
-        assert " leads; replicating " in process.readline()
+        assert "argparse.py" in process.readline()
+        assert " is the leader" in process.readline()
         peers = children(process.pid)
         assert len(peers) == 3
         assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
@@ -87,21 +95,18 @@ def test_nothing_is_left_of_a_demo_that_is_interrupted(temporary: dict[str, str]
 
 
 @pytest.mark.parametrize("content", [b"", b"one line\n"])
-def test_a_file_that_is_too_short_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_rejects_short_file(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "input"
     path.write_bytes(content)
-    assert_fails_in_one_line(run_command("demo", "--input", path), str(path), "at least 2 lines")
+    assert_fails_in_one_line(run_command("demo", path), str(path), "at least 2 lines")
 
 
-def test_the_text_that_ships_is_a_real_one() -> None:
-    lines = bundled_text().splitlines(keepends=True)
-    assert len(lines) > 5000
-    assert b"\n" in lines
-    assert len(set(lines)) > 3000
-    assert len(bundled_text()) < 400_000
+def test_missing_default_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.cli.demo.DEFAULT_FILE", tmp_path / "missing.py")
+    assert_fails_in_one_line(run_command("demo"), "missing.py does not exist", "zmqraft demo FILE")
 
 
-def test_progress_is_told_in_ten_plain_lines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plain_progress_has_ten_steps(capsys: pytest.CaptureFixture[str]) -> None:
     reporter = Reporter()
     for done in range(1, 96):
         reporter.progress(done, 95)

@@ -1,4 +1,4 @@
-"""``zmqraft doctor`` names the causes when clusters of real processes are broken."""
+"""``zmqraft doctor`` diagnoses broken clusters of real processes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
 from support.process import ZMQRAFT, running_peer
 from support.process_cluster import ProcessCluster
-from zmqraft.cli.doctor import look
-from zmqraft.cli.findings import Finding, examine
+from zmqraft.cli.doctor.checks import Finding, run_checks
+from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse
 
-#: What may be true on the machine that runs the tests.
+#: Findings that a busy test machine can cause.
 _BUSY = {"slow disk", "disk filling", "many elections"}
-#: Python runs this at the start of a peer, which then has an old version, a wrong clock and a slow disk.
-_ODD = """
+#: Gives a peer an old version, a wrong clock and a slow disk.
+_FAULTY_SITECUSTOMIZE = """
 import os
 import time
 import zmqraft
@@ -65,7 +65,7 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
     findings = [json.loads(line) for line in result.stdout.splitlines()]
     assert result.stderr == b""
     assert result.returncode == (status if findings else 0)
-    assert all(finding["wrong"] and finding["remedy"] for finding in findings)
+    assert all(finding["message"] and finding["remedy"] for finding in findings)
     found: dict[str, list[str]] = {}
     for finding in findings:
         if finding["problem"] not in except_for:
@@ -73,10 +73,10 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
     return {problem: sorted(set(peers)) for problem, peers in found.items()}
 
 
-def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> None:
-    patient = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
+def test_successive_failures(tmp_path: Path) -> None:
+    relaxed = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterBytes": 10_000}}
-    with Stores(tmp_path, 3, data=data, **patient) as cluster:
+    with Stores(tmp_path, 3, data=data, **relaxed) as cluster:
         config = cluster.config
         cluster.start()
         client = cluster.client()
@@ -89,7 +89,7 @@ def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> No
         put("value")
         assert problems("-c", config) == {}
         leader = next(peer_id for peer_id in cluster.ids if cluster.status(peer_id)["state"] == "Leader")
-        odd, other = (peer_id for peer_id in cluster.ids if peer_id != leader)
+        faulty, other = (peer_id for peer_id in cluster.ids if peer_id != leader)
 
         with ZmqRaftSubscriber([*cluster.urls.values()], secret=process_cluster.SECRET, consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")
@@ -98,54 +98,54 @@ def test_a_cluster_that_is_broken_in_one_way_after_another(tmp_path: Path) -> No
         assert problems("-c", config) == {"consumer behind": []}
         client.forget_consumer("billing")
 
-        cluster.running[odd].send_signal(signal.SIGSTOP)
-        assert problems("-c", config) == {"majority at risk": [odd], "frozen": [odd]}
-        cluster.kill(odd)
-        assert problems("-c", config) == {"majority at risk": [odd], "does not run": [odd]}
+        cluster.running[faulty].send_signal(signal.SIGSTOP)
+        assert problems("-c", config) == {"quorum at risk": [faulty], "frozen": [faulty]}
+        cluster.kill(faulty)
+        assert problems("-c", config) == {"quorum at risk": [faulty], "not running": [faulty]}
 
         # The next peer has several problems at once.
         index = put("another value")
-        cluster.restart(odd)
-        wait_for(lambda: cluster.status(odd)["lastApplied"] >= int(index), "the last entry")
-        cluster.kill(odd)
-        assert run_command("skip", tmp_path / "data" / odd, index).returncode == 0
-        (tmp_path / "data" / odd).chmod(0o755)
-        (tmp_path / "sitecustomize.py").write_text(_ODD)
+        cluster.restart(faulty)
+        wait_for(lambda: cluster.status(faulty)["lastApplied"] >= int(index), "the last entry")
+        cluster.kill(faulty)
+        assert run_command("data", "skip", tmp_path / "data" / faulty, index).returncode == 0
+        (tmp_path / "data" / faulty).chmod(0o755)
+        (tmp_path / "sitecustomize.py").write_text(_FAULTY_SITECUSTOMIZE)
         path = f"{tmp_path}:{Path(zmqraft.__file__).parents[1]}"
-        cluster.restart(odd, {"PYTHONPATH": path}, electionTimeoutMax=5000)
+        cluster.restart(faulty, {"PYTHONPATH": path}, electionTimeoutMax=5000)
         assert problems("-c", config) == {
-            "forgotten skip": sorted([leader, other]),
-            "different settings": [odd],
-            "clock": [odd],
-            "old version": [odd],
-            "exposed files": [odd],
+            "inconsistent skip": sorted([leader, other]),
+            "different settings": [faulty],
+            "clock": [faulty],
+            "old version": [faulty],
+            "exposed files": [faulty],
         }
 
         put("a third value")
-        wait_for(lambda: cluster.status(odd)["recentSyncSeconds"], "a sync")
-        assert odd in problems("-c", config, except_for=())["slow disk"]
+        wait_for(lambda: cluster.status(faulty)["recentSyncSeconds"], "a sync")
+        assert faulty in problems("-c", config, except_for=())["slow disk"]
 
-        # Whoever has a wrong secret cannot know whether the cluster works.
-        assert problems("-c", config, "-k", "wrong") == {"silent": cluster.ids}
+        # With a wrong secret, doctor cannot tell whether the cluster is available.
+        assert problems("-c", config, "-k", "wrong") == {"no response": cluster.ids}
 
         data["path"] = str(tmp_path / "other")
-        cluster.restart(odd, data=data, secret="another")
-        wait_for(lambda: odd in cluster.status(leader)["wrongSecrets"], "a poll")
-        assert problems("-c", config) == {"majority at risk": [odd], "wrong secret": [odd]}
+        cluster.restart(faulty, data=data, secret="another")
+        wait_for(lambda: faulty in cluster.status(leader)["wrongSecrets"], "a poll")
+        assert problems("-c", config) == {"quorum at risk": [faulty], "wrong secret": [faulty]}
 
         data["path"] = str(tmp_path / "third")
-        cluster.restart(odd, data=data, peers=[[odd, cluster.urls[odd]]])
-        assert problems("-c", config) == {"majority at risk": [odd], "other cluster": [odd]}
+        cluster.restart(faulty, data=data, peers=[[faulty, cluster.urls[faulty]]])
+        assert problems("-c", config) == {"quorum at risk": [faulty], "other cluster": [faulty]}
 
         cluster.kill(other)
         assert problems("-c", config, status=3) == {
-            "no majority": sorted([odd, other]),
-            "does not run": [other],
-            "other cluster": [odd],
+            "no quorum": sorted([faulty, other]),
+            "not running": [other],
+            "other cluster": [faulty],
         }
 
 
-def test_a_second_cluster_beside_the_one_with_the_data(tmp_path: Path) -> None:
+def test_second_cluster_with_shorter_log(tmp_path: Path) -> None:
     urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
     alone, others, config = (tmp_path / f"{name}.json" for name in ("alone", "others", "cluster"))
     for path, ids in ((alone, "a"), (others, "bc"), (config, "abc")):
@@ -153,39 +153,39 @@ def test_a_second_cluster_beside_the_one_with_the_data(tmp_path: Path) -> None:
         data = {"path": str(tmp_path), "appendIdToPath": True}
         path.write_text(json.dumps({"raft": {"peers": peers, "data": data}}))
     with running_peer(alone, "a"):
-        printed("update", "-u", urls["a"], input=b"1\n2\n3\n4\n5\n")
+        printed("log", "append", "-u", urls["a"], input=b"1\n2\n3\n4\n5\n")
         with running_peer(others, "b"), running_peer(others, "c"):
-            printed("update", "-u", urls["b"], input=b"1\n")
+            printed("log", "append", "-u", urls["b"], input=b"1\n")
             found = run_command("doctor", "-c", config).stdout.decode()
             assert "Its log is longer: 6 entries" in found.partition("a belongs to another cluster")[2]
 
 
-def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
-    """A healthy cluster gets a short answer. Then its peers say something else."""
+def test_findings_from_peer_status(tmp_path: Path) -> None:
+    """Probe a healthy cluster once, then run the checks on modified copies of the responses."""
     with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
         wait_for(lambda: all(peer.last_applied for peer in peers), "the first entry")
-        # This is another url of a member.
+        # An alias of a member's URL.
         url = peers[0].url.replace("127.0.0.1", "localhost")
         address = ClusterAddress((url,), SECRET, WAIT_TIMEOUT_S)
-        healthy = look(address)
+        healthy = probe_cluster(address)
         shown = run_command("doctor", "-u", url, "-k", SECRET.decode()).stdout.decode()
         leader = peers[0].leader_id
-    assert shown.startswith(f"{leader} leads, and 3 of 3 members answer.")
-    assert {finding.kind for finding in examine(healthy)} <= _BUSY
+    assert shown.startswith(f"Leader: {leader}. 3 of 3 members are up.")
+    assert {finding.kind for finding in run_checks(healthy)} <= _BUSY
     follower = next(peer.id for peer in healthy.peers if peer.id != leader)
 
     def findings(peer_id: str, log: Mapping[str, Any] | None = None, **status: Any) -> list[Finding]:
-        """Return what is found if a peer says something else in its status, or about its log."""
+        """Return the findings after overriding fields in a peer's status or log info."""
         changed = []
         for peer in healthy.peers:
-            calm = {**peer.status, "diskFree": None, "recentSyncSeconds": None, "leaders": []}
-            answer = dataclasses.replace(peer.answer, status=calm)
+            quiet = {**peer.status, "diskFree": None, "recentSyncSeconds": None, "leaders": []}
+            response = dataclasses.replace(peer.response, status=quiet)
             if peer.id == peer_id:
-                assert answer.log is not None
-                new_log = dataclasses.replace(answer.log, **(log or {}))
-                answer = dataclasses.replace(answer, log=new_log, status={**calm, **status})
-            changed.append(dataclasses.replace(peer, answer=answer))
-        return examine(dataclasses.replace(healthy, peers=changed))
+                assert response.log is not None
+                new_log = dataclasses.replace(response.log, **(log or {}))
+                response = dataclasses.replace(response, log=new_log, status={**quiet, **status})
+            changed.append(dataclasses.replace(peer, response=response))
+        return run_checks(dataclasses.replace(healthy, peers=changed))
 
     def found(peer_id: str, **changes: Any) -> set[tuple[str, tuple[str, ...]]]:
         return {(each.kind, each.peers) for each in findings(peer_id, **changes)}
@@ -194,7 +194,7 @@ def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
     (keys,) = findings(leader, authorizedKeys="some")  # the others have none
     assert "set keys in the configuration file" in keys.remedy
     followers = next(peer for peer in healthy.peers if peer.id == leader).status["followers"]
-    for name, value, kind in [("contactSeconds", 60, "cut off"), ("hasLostData", True, "lost data")]:
+    for name, value, kind in [("contactSeconds", 60, "partitioned"), ("hasLostData", True, "lost data")]:
         changed = {**followers, follower: {**followers[follower], name: value}}
         assert found(leader, followers=changed) == {(kind, (follower,))}
     now = time.time()
@@ -216,34 +216,37 @@ def test_what_only_the_peers_can_see(tmp_path: Path) -> None:
     # A wiped member whose list has only former members must not be told to start them, or to bootstrap.
     lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
     (outdated,) = findings(follower, admission=lost)
-    assert "current list of peers" in outdated.remedy
+    assert "current members as its peers" in outdated.remedy
     assert found(leader, log={"is_leader": False}) == {("no leader", ())}
     assert found(follower, log={"last_applied": -20_000}) == {("behind", (follower,))}
     consumers = {"bill": 9, "billing": 1, "state": 1}
     for reason, remedies in [
-        ("billing and state must read the entries up to 9 first", ["Start billing and state again."]),
+        ("billing and state must read the entries up to 9 first", ["Restart billing and state."]),
         ("the state machine must apply the entries up to 9 first", []),
         ("the request ids up to entry 9 must be forgotten first, because billing may run zmq-raft", []),
     ]:
         behind = findings(leader, log={"consumers": consumers, "waits_for": reason})
         assert [each.remedy.partition(" If ")[0] for each in behind if each.kind == "consumer behind"] == remedies
     hanging = [
-        peer if peer.id == leader else dataclasses.replace(peer, answer=PeerResponse()) for peer in healthy.peers
+        peer if peer.id == leader else dataclasses.replace(peer, response=PeerResponse()) for peer in healthy.peers
     ]
-    kinds = {finding.kind for finding in examine(dataclasses.replace(healthy, peers=hanging))}
-    assert kinds - _BUSY == {"hangs", "no majority"}
+    kinds = {finding.kind for finding in run_checks(dataclasses.replace(healthy, peers=hanging))}
+    assert kinds - _BUSY == {"unresponsive", "no quorum"}
     members = {peer.id: peer.url for peer in healthy.peers if peer.id != follower}
-    kinds = {finding.kind for finding in examine(dataclasses.replace(healthy, members=members, listed=healthy.members))}
+    kinds = {
+        finding.kind
+        for finding in run_checks(dataclasses.replace(healthy, members=members, configured=healthy.members))
+    }
     assert kinds - _BUSY == {"two members", "not a member", "outdated file"}
 
 
-def test_old_members_that_come_back_after_a_recovery(tmp_path: Path) -> None:
+def test_former_members_restart_after_recovery(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         with cluster.client() as client:
             cluster.wait_applied(client.request_update(None, b"data"))
         cluster.stop()
-        assert run_command("recover", "-c", cluster.config, "-y", "2").returncode == 0
+        assert run_command("data", "recover", "-c", cluster.config, "-y", "2").returncode == 0
         cluster.start()
         with cluster.peer_client("1") as old, cluster.peer_client("2") as survivor:
             wait_for(lambda: survivor.request_log_info().is_leader, "the survivor")
@@ -251,15 +254,15 @@ def test_old_members_that_come_back_after_a_recovery(tmp_path: Path) -> None:
         assert "2" in problems("-c", cluster.config)["several leaders"]
 
 
-def test_a_silent_program_at_the_url_of_a_peer() -> None:
+def test_silent_service_on_peer_port() -> None:
     """A web server, for example, waits for a request."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         result = run_command("doctor", "-u", f"127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.5")
-    assert "the process is frozen, or it is another program" in result.stdout.decode()
+    assert "it is frozen, or another service uses the port" in result.stdout.decode()
 
 
-def test_keys(tmp_path: Path) -> None:
-    """One peer has no keys, and one has others."""
+def test_missing_and_wrong_keys(tmp_path: Path) -> None:
+    """One peer has no keys, and one has the wrong key."""
     ports = free_ports(3)
     urls = [f"127.0.0.1:{port}" for port in ports]
     assert run_command("init", tmp_path / "right", *urls).returncode == 0

@@ -20,37 +20,39 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_new_cluster_is_protected(tmp_path: Path) -> None:
+def test_init_creates_working_encrypted_cluster(tmp_path: Path) -> None:
     """The configuration that `init` writes is complete, for peers and for commands on the same machine."""
     directory = tmp_path / "cluster"
     (port,) = free_ports(1)
     assert run_command("init", directory, f"127.0.0.1:{port}").returncode == 0
     config = directory / "cluster.yaml"
     with running_peer(config, "a"):
-        assert printed("update", "-c", config, input=b"word") == b"2\n"
+        assert printed("log", "append", "-c", config, input=b"word") == b"2\n"
         assert run_command("keys", "new", directory / "keys/reader", "--role", "reader").returncode == 0
         reader = ("-c", config, "--keys", directory / "keys/reader")
-        assert printed("read", *reader) == b"word\n"
-        assert_fails_in_one_line(run_command("update", *reader, input=b"word"), "has the role reader")
+        assert printed("log", "read", *reader) == b"word\n"
+        assert_fails_in_one_line(run_command("log", "append", *reader, input=b"word"), "has the role reader")
         url = f"127.0.0.1:{port}"
         assert_fails_in_one_line(
-            run_command("read", "--url", url, "--timeout", "1.5"), "accepts only encrypted connections"
+            run_command("log", "read", "--url", url, "--timeout", "1.5"), "accepts only encrypted connections"
         )
-        assert_fails_in_one_line(run_command("read", "--url", url, *reader[2:]), "needs the public key of its peer")
-        # On the machine of a peer, there may be no other key than that of the peer.
+        assert_fails_in_one_line(
+            run_command("log", "read", "--url", url, *reader[2:]), "needs the public key of its peer"
+        )
+        # A peer's host may have only that peer's key.
         (directory / "keys/admin").unlink()
         key = printed("keys", "public", directory / "keys/a").decode().strip()
-        assert [line.split() for line in printed("config", "-c", config).decode().splitlines()] == [
+        assert [line.split() for line in printed("member", "list", "-c", config).decode().splitlines()] == [
             ["id", "url", "role", "key"],
             ["a", f"tcp://{url}", "leader", key],
         ]
     assert [mode(directory / name) for name in ("keys", "data", "data/a")] == [0o700] * 3
 
 
-def test_each_program_has_its_own_key(tmp_path: Path) -> None:
-    """Those of peers are not among the authorized keys: the configuration of the cluster has them."""
+def test_only_client_keys_are_authorized(tmp_path: Path) -> None:
+    """Peer keys are in the cluster configuration instead."""
     keys = tmp_path / "keys"
-    assert run_command("init", tmp_path, "10.0.0.1", "10.0.0.2").returncode == 0
+    assert run_command("init", tmp_path, "10.0.0.1", "10.0.0.2", "--data-dir", "/srv/raft").returncode == 0
     result = run_command("keys", "new", keys / "worker")
     assert (result.returncode, result.stdout) == (0, b"")
     result = run_command("keys", "new", keys / "c", "--role", "peer")
@@ -63,6 +65,7 @@ def test_each_program_has_its_own_key(tmp_path: Path) -> None:
     assert lines[-2:] == [f"admin {public['admin']} admin", f"writer {public['worker']} worker"]
     settings = load_settings(tmp_path / "cluster.yaml", id="b")
     assert [split_key(peer.url)[1] for peer in settings.peers] == [public["a"], public["b"]]
+    assert settings.data.directory == Path("/srv/raft/b")
     assert settings.keys is not None
     assert settings.keys.path == keys / "b"
     assert (mode(keys), mode(keys / "worker"), mode(keys / "authorized_keys")) == (0o700, 0o600, 0o644)
@@ -70,25 +73,24 @@ def test_each_program_has_its_own_key(tmp_path: Path) -> None:
     assert_fails_in_one_line(run_command("init", tmp_path, "10.0.0.1"), "already exists")
 
 
-def test_a_new_key_gets_a_line_of_its_own(tmp_path: Path) -> None:
-    """Also after an editor has left out the newline at the end of the file."""
+def test_new_key_after_missing_final_newline(tmp_path: Path) -> None:
     authorized = tmp_path / "authorized_keys"
     authorized.write_text(f"reader {'0' * 64} bob")
     assert run_command("keys", "new", tmp_path / "worker").returncode == 0
     assert [name for _, name in read_authorized_keys(authorized).values()] == ["bob", "worker"]
 
 
-def test_a_peer_joins(tmp_path: Path) -> None:
-    """In the steps of docs/security.md, "Adding a peer". The command finds out the id of the new peer."""
+def test_add_peer_to_encrypted_cluster(tmp_path: Path) -> None:
+    """Follows docs/security.md, "Adding a peer". The command resolves the new peer's ID."""
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     assert run_command("init", tmp_path, first).returncode == 0
     config = tmp_path / "cluster.yaml"
     assert run_command("keys", "new", tmp_path / "keys/b", "--role", "peer").returncode == 0
     with running_peer(config, "a"), running_peer(config, "-b", second, "b") as new:
-        said = new.wait_logged("--add")
-        assert "b is not a member" in said
-        *_, url = shlex.split(said)
-        change = ("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "--add")
+        hint = new.wait_logged("member add")
+        assert "b is not a member" in hint
+        *_, url = shlex.split(hint)
+        change = ("member", "add", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
         wrong = url.replace("?", "/c?")
         assert_fails_in_one_line(run_command(*change, wrong), f"the peer at tcp://{second} is 'b', not 'c'")
         result = run_command(*change, url)
@@ -98,11 +100,11 @@ def test_a_peer_joins(tmp_path: Path) -> None:
         _, _, peers = result.stderr.decode().partition("  peers:\n")
         config.write_text(re.sub(r"(?m)(^    - .*\n)+", peers, config.read_text()))
         assert [(peer.id, peer.url) for peer in load_settings(config, id="b").peers][1:] == [("b", url)]
-        assert run_command("config", "-c", config).stderr == b""
-        assert run_command("config", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "-d", "b").returncode == 0
+        assert run_command("member", "list", "-c", config).stderr == b""
+        assert run_command("member", "remove", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), "b").returncode == 0
         new.stop()
-        assert len(printed("info", "-c", config, "--timeout", str(WAIT_TIMEOUT_S)).splitlines()) == 2
-        assert printed("update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), input=b"word")
+        assert len(printed("status", "-c", config, "--timeout", str(WAIT_TIMEOUT_S)).splitlines()) == 2
+        assert printed("log", "append", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), input=b"word")
 
 
 @pytest.mark.parametrize(
@@ -119,9 +121,7 @@ def test_a_peer_joins(tmp_path: Path) -> None:
         ("authorized_keys", lambda path: path.write_text(f"reader {'0' * 64}\n" * 2), "occurs twice"),
     ],
 )
-def test_a_peer_refuses_keys_that_are_wrong_or_open_to_others(
-    tmp_path: Path, name: str, change: object, reason: str
-) -> None:
+def test_run_rejects_invalid_or_exposed_keys(tmp_path: Path, name: str, change: object, reason: str) -> None:
     assert run_command("init", tmp_path, "127.0.0.1").returncode == 0
     change(tmp_path / "keys" / name)  # type: ignore[operator]
     result = run_command("run", "-c", tmp_path / "cluster.yaml", "a")

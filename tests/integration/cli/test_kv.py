@@ -43,7 +43,7 @@ def kv(config: Path) -> Commands:
     return Commands(config)
 
 
-def test_values(kv: Commands) -> None:
+def test_put_get_delete(kv: Commands) -> None:
     assert kv("get", "key", status=1) == b""
     revision = int(kv("put", "key", "value"))
     assert kv("get", "key") == b"value\n"
@@ -58,7 +58,7 @@ def test_values(kv: Commands) -> None:
     kv("delete", "key", status=1)
 
 
-def test_changes_of_a_certain_revision(kv: Commands) -> None:
+def test_conditional_writes(kv: Commands) -> None:
     first = kv("put", "key", "x", "--revision", "0").decode().strip()
     assert kv("put", "key", "y", "--revision", "0", status=1) == b""
     second = kv("put", "key", "y", "--revision", first).decode().strip()
@@ -67,7 +67,7 @@ def test_changes_of_a_certain_revision(kv: Commands) -> None:
     kv("delete", "key", "--revision", second)
 
 
-def test_scanning_and_watching(kv: Commands, config: Path) -> None:
+def test_scan_and_watch(kv: Commands, config: Path) -> None:
     first = int(kv("put", "scan/a", "1"))
     second = int(kv("put", "scan/b", "2"))
     kv("put", "other", "3")
@@ -85,7 +85,7 @@ def test_scanning_and_watching(kv: Commands, config: Path) -> None:
         assert expired == {"key": "scan/a", "revision": expired["revision"], "deleted": True}
 
 
-def test_mistakes(config: Path) -> None:
+def test_errors_are_one_line(config: Path) -> None:
     assert_fails_in_one_line(run_command("kv", "put", "-c", config, "--request-id", "x", "k", "v"), "--request-id")
     assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "127.0.0.1:1")
     assert_fails_in_one_line(run_command("kv", "run", "-c", "/nowhere.yaml"), "/nowhere.yaml")
@@ -94,10 +94,10 @@ def test_mistakes(config: Path) -> None:
     assert_fails_in_one_line(large, "at most 8388608 are allowed")
 
 
-def test_peers_that_run_something_else(tmp_path: Path) -> None:
+def test_cluster_without_store_times_out(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,):
         result = run_command("kv", "get", "-u", peer.url, "-k", SECRET.decode(), "--timeout", "0.5", "key")
-        assert_fails_in_one_line(result, "no answer from")
+        assert_fails_in_one_line(result, "no response from")
 
 
 APP = """
@@ -115,8 +115,8 @@ class Tally(Replicated):
 """
 
 
-def test_an_object_without_a_program(tmp_path: Path) -> None:
-    """The peer keeps its state, and refuses what is not the class of an object."""
+def test_run_with_object_option(tmp_path: Path) -> None:
+    """The object survives a restart, and anything but a `Replicated` subclass is rejected."""
     (tmp_path / "tally.py").write_text(APP)
     config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{free_ports(1)[0]}"]], secret="store")
     name = f"{tmp_path / 'tally.py'}:Tally"

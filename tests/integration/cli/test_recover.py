@@ -1,4 +1,4 @@
-"""``zmqraft recover`` restarts a cluster from one survivor, to which peers can then be added."""
+"""``zmqraft data recover`` restarts a cluster from one survivor, to which peers can then be added."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from support.logs import batch_of, make_entry, read_all
 from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import FileLog, RaftPersistence
+from zmqraft.utils import NO_RESPONSE
 
 
 @pytest.fixture
@@ -37,21 +38,21 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 
 def recover(config: Path, *arguments: str, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    return run_command("recover", "-c", config, *arguments, input=input)
+    return run_command("data", "recover", "-c", config, *arguments, input=input)
 
 
-def test_one_of_three_goes_on_and_grows_again(survivor: Path) -> None:
+def test_recover_then_add_member(survivor: Path) -> None:
     record = json.loads(recover(survivor, "--yes", "--json", "a").stdout)
     assert (record["index"], record["changed"]) == (6, True)
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     new = load_settings(survivor, id="d", bind=url)
     with build_peer(load_settings(survivor, id="a")) as leader, build_peer(new) as follower:
         leader.update(b"alone").result(WAIT_TIMEOUT_S)
-        grown = run_command("config", "-c", survivor, "--timeout", str(WAIT_TIMEOUT_S), "--json", "-a", f"{url}/d")
+        grown = run_command("member", "add", "-c", survivor, "--timeout", str(WAIT_TIMEOUT_S), "--json", f"{url}/d")
         assert [peer_id for peer_id, _ in json.loads(grown.stdout)["peers"]] == ["a", "d"], grown
         leader.update(b"together").result(WAIT_TIMEOUT_S)
         last = leader.engine.last_applied
-        wait_for(lambda: follower.engine.last_applied >= last, "the new peer to have everything")
+        wait_for(lambda: follower.engine.last_applied >= last, "the new peer to catch up")
     for peer_id in "ad":
         data = survivor.parent / "data" / peer_id
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
@@ -59,41 +60,39 @@ def test_one_of_three_goes_on_and_grows_again(survivor: Path) -> None:
         assert found == [b"1", b"2", b"3", b"4", b"5", b"alone", b"together"]
 
 
-def test_commands_say_who_is_missing(survivor: Path) -> None:
+def test_quorum_loss_names_missing_members(survivor: Path) -> None:
     with build_peer(load_settings(survivor, id="a")):
-        info = run_command("info", "-c", survivor)
-        assert (
-            "nothing can be changed, too few members answer: 1 of 3, but a majority is 2; unavailable: b (no answer), "
-            "c (no answer)"
-        ) in info.stderr.decode()
-        update = run_command("update", "-c", survivor, "data")
-        assert_fails_in_one_line(update, "zmqraft: there is no leader; no answer from b, c. Gave up after 10 s: ")
+        info = run_command("status", "-c", survivor)
+        expected = f"cannot accept writes: 1 of 3 members available, 2 required; unavailable: b ({NO_RESPONSE}), c ("
+        assert expected in info.stderr.decode()
+        append = run_command("log", "append", "-c", survivor, "data")
+        assert_fails_in_one_line(append, "zmqraft: there is no leader; no ", " from b, c. Timed out after 10 s: ")
 
 
-@pytest.mark.parametrize("answer", [b"", b"n\n"], ids=["no answer", "no"])
-def test_without_a_yes_nothing_is_changed(survivor: Path, answer: bytes) -> None:
+@pytest.mark.parametrize("answer", [b"", b"n\n"], ids=["eof", "no"])
+def test_requires_confirmation(survivor: Path, answer: bytes) -> None:
     before = contents(survivor.parent)
     result = recover(survivor, "a", input=answer)
     assert (result.returncode, result.stdout) == (1, b"")
-    assert "zmqraft: nothing was changed, because the change was not confirmed" in result.stderr.decode()
+    assert "zmqraft: not confirmed, so nothing was changed" in result.stderr.decode()
     assert contents(survivor.parent) == before
 
 
-def test_the_warning_says_what_may_be_lost(survivor: Path) -> None:
+def test_warns_about_data_loss(survivor: Path) -> None:
     before = contents(survivor.parent)
     result = recover(survivor, "a", input=b"y\n")
     assert result.returncode == 0, result
-    said = result.stderr.decode()
+    stderr = result.stderr.decode()
     for line in (
-        "This is a last resort. Use it only if a majority of the cluster is lost for good.",
+        "This is a last resort. Use it only if a majority of the cluster is permanently lost.",
         "The members are a, b, c.",
         "The log of peer 'a' ends with entry 5 of term 3.",
         "Entries that only the other peers had are lost, even if they were acknowledged.",
         "Some entries may never have been committed. From now on, they count as committed.",
-        "Old members that are not among the new ones must never run again with their old data.",
+        "Former members must never be restarted with their old data.",
         "zmqraft: entry 6 of term 1003 has the new members. Start them with their data",
     ):
-        assert line in said
+        assert line in stderr
     # Standard output names the copies. They equal the original files.
     copies = [Path(line) for line in result.stdout.decode().splitlines()]
     assert [path.name.partition("-")[0] for path in copies] == ["raft.pers", "00000000000001.rlog"]
@@ -104,7 +103,7 @@ def test_the_warning_says_what_may_be_lost(survivor: Path) -> None:
     assert again.stderr.decode() == "zmqraft: nothing to change: these are already the members\n"
 
 
-def test_a_peer_that_runs_is_refused(survivor: Path) -> None:
+def test_refuses_running_peer(survivor: Path) -> None:
     with build_peer(load_settings(survivor, id="a")):
         result = recover(survivor, "-y", "a")
     assert_fails_in_one_line(result, str(survivor.parent / "data/a"), "in use by another process")
@@ -119,7 +118,7 @@ def test_a_peer_that_runs_is_refused(survivor: Path) -> None:
         (["a", "--ns", "other"], "the top-level key 'other' is missing"),
     ],
 )
-def test_what_makes_no_sense_is_one_line(survivor: Path, arguments: list[str], reason: str) -> None:
+def test_invalid_arguments_are_one_line(survivor: Path, arguments: list[str], reason: str) -> None:
     before = contents(survivor.parent)
     result = recover(survivor, "-y", *arguments)
     assert_fails_in_one_line(result, "zmqraft: ", reason)
@@ -127,7 +126,7 @@ def test_what_makes_no_sense_is_one_line(survivor: Path, arguments: list[str], r
     assert contents(survivor.parent) == before
 
 
-def test_damaged_data_is_one_line(survivor: Path) -> None:
+def test_corrupt_data_is_one_line(survivor: Path) -> None:
     path = survivor.parent / "data/a/snap"
     path.write_bytes(b"not a snapshot" * 20)
     before = contents(survivor.parent)

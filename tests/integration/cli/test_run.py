@@ -1,4 +1,4 @@
-"""``zmqraft run`` starts, says so, and closes cleanly. Each mistake ends it with one clear line."""
+"""``zmqraft run`` starts, prints its URL and shuts down cleanly. Errors are reported in one line."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from zmqraft.storage import FileLog
 
 @pytest.fixture
 def one(tmp_path: Path) -> Path:
-    """The configuration file of peer "a", which is alone in its cluster."""
+    """The configuration file of peer "a", the only member of its cluster."""
     return write_config(tmp_path, [["a", f"tcp://127.0.0.1:{free_ports(1)[0]}"]])
 
 
-def test_a_peer_says_its_url_and_closes_when_asked(one: Path, tmp_path: Path) -> None:
+def test_prints_url_and_stops_on_signal(one: Path, tmp_path: Path) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         with running_peer(one, "a") as process:
             assert (process.stop(number), process.log) == (0, [])
     FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap").close()
 
 
-def test_systemd_hears_that_the_peer_is_ready_and_then_that_it_takes_its_turns(one: Path, tmp_path: Path) -> None:
+def test_notifies_systemd(one: Path, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(WAIT_TIMEOUT_S)
@@ -49,20 +49,20 @@ def test_systemd_hears_that_the_peer_is_ready_and_then_that_it_takes_its_turns(o
             assert (process.stop(), process.log) == (0, [])
         with running_peer(one, "a", env={**environment, "WATCHDOG_USEC": "200000"}) as process:
             while systemd.recv(100) != b"READY=1":
-                pass  # the watchdog also hears from a peer that starts
+                pass  # keep-alives are also sent during startup
             assert [systemd.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
-            # From here on nobody reads, so the peer may warn that it cannot send.
+            # The socket is no longer read, so the peer may warn that it cannot send.
             assert process.stop() == 0
 
 
-def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_stops_while_peer_hangs(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hangs, end = threading.Event(), threading.Event()
 
     def hang() -> None:
         hangs.set()
         end.wait(WAIT_TIMEOUT_S)
 
-    def hears_nothing() -> bool:
+    def is_silent() -> bool:
         try:
             return not systemd.recv(100)
         except TimeoutError:
@@ -78,21 +78,21 @@ def test_systemd_hears_nothing_from_a_peer_that_hangs(one: Path, monkeypatch: py
             peer.call_soon(hang)
             assert hangs.wait(WAIT_TIMEOUT_S)
             systemd.settimeout(1)
-            wait_for(hears_nothing, "silence")  # there may be messages from before
+            wait_for(is_silent, "silence")  # earlier messages may be queued
             end.set()
             systemd.settimeout(WAIT_TIMEOUT_S)
             assert systemd.recv(100) == b"WATCHDOG=1"
 
 
 @pytest.mark.parametrize("module", ["click", "zmqraft.server.runtime.builder"])
-def test_a_peer_closes_when_asked_while_it_loads_its_modules(one: Path, module: str) -> None:
+def test_sigterm_during_imports(one: Path, module: str) -> None:
     command = [sys.executable, "-X", "importtime", "-m", "zmqraft", "run", "-c", str(one), "a"]
     with Process(*command) as process:
         process.wait_until(lambda: any(line.endswith(f" {module}") for line in process.log), module)
         assert process.stop() == 0
 
 
-def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
+def test_flags_override_config_file(tmp_path: Path) -> None:
     ports = free_ports(3)
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
     config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{ports[0]}"]], data=data, id="a")
@@ -109,7 +109,7 @@ def test_the_flags_override_the_configuration(tmp_path: Path) -> None:
         pass
 
 
-def test_a_peer_that_cannot_write_any_more_ends_and_says_why(one: Path, tmp_path: Path) -> None:
+def test_write_failure_exits_1(one: Path, tmp_path: Path) -> None:
     settings = load_settings(one, id="a")
     url = settings.peers[0].url
     with running_peer(one, "a") as process, ZmqRaftClient(url, timeout=WAIT_TIMEOUT_S) as client:
@@ -128,7 +128,7 @@ def test_a_peer_that_cannot_write_any_more_ends_and_says_why(one: Path, tmp_path
 
 
 ONE = [{"id": "a", "url": "tcp://127.0.0.1:1"}]
-MISTAKES: list[tuple[str, dict[str, Any], list[str], str]] = [
+INVALID_SETTINGS: list[tuple[str, dict[str, Any], list[str], str]] = [
     ("unknown key", {"electionTimeotMin": 1}, ["a"], "raft.electionTimeotMin: unknown setting; did you mean"),
     ("no id", {}, [], "raft.id: is missing"),
     ("unknown id", {}, ["x"], "raft.id: 'x' is not in the list of peers (a)"),
@@ -145,17 +145,17 @@ MISTAKES: list[tuple[str, dict[str, Any], list[str], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("settings", "arguments", "line"), [m[1:] for m in MISTAKES], ids=[m[0] for m in MISTAKES])
-def test_a_mistake_in_the_settings_is_one_line(
-    tmp_path: Path, settings: dict[str, Any], arguments: list[str], line: str
-) -> None:
+@pytest.mark.parametrize(
+    ("settings", "arguments", "line"), [m[1:] for m in INVALID_SETTINGS], ids=[m[0] for m in INVALID_SETTINGS]
+)
+def test_invalid_setting_is_one_line(tmp_path: Path, settings: dict[str, Any], arguments: list[str], line: str) -> None:
     config = write_config(tmp_path, **{"peers": ONE, **settings})
     result = run_command("run", "-c", config, *arguments)
     assert_fails_in_one_line(result, f"zmqraft: {config}: ", line)
     assert not (tmp_path / "data").exists()
 
 
-def test_what_is_in_use_by_a_running_peer(one: Path, tmp_path: Path) -> None:
+def test_data_dir_or_port_in_use(one: Path, tmp_path: Path) -> None:
     data = str(tmp_path / "data" / "a")
     (tmp_path / "other").mkdir()
     settings = load_settings(one, id="a", pub=f"127.0.0.1:{free_ports(1)[0]}")
@@ -173,12 +173,12 @@ def test_what_is_in_use_by_a_running_peer(one: Path, tmp_path: Path) -> None:
         pass
 
 
-def test_an_address_of_another_machine_is_one_line(tmp_path: Path) -> None:
+def test_foreign_address_is_one_line(tmp_path: Path) -> None:
     config = write_config(tmp_path, [["a", "tcp://192.0.2.1:8047"]])
     assert_fails_in_one_line(run_command("run", "-c", config, "a"), "tcp://192.0.2.1:8047")
 
 
-def test_a_directory_that_cannot_be_written_is_one_line(one: Path, tmp_path: Path) -> None:
+def test_unwritable_directory_is_one_line(one: Path, tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file, where the directory should be")
     assert_fails_in_one_line(run_command("run", "-c", one, "a"), str(tmp_path / "data" / "a"))
 
@@ -186,7 +186,7 @@ def test_a_directory_that_cannot_be_written_is_one_line(one: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("peer_id", "secret"), [("b", "hush"), ("a", "another")], ids=["another peer", "another secret"]
 )
-def test_data_of_another_cluster_is_one_line(tmp_path: Path, peer_id: str, secret: str) -> None:
+def test_data_of_other_cluster_is_one_line(tmp_path: Path, peer_id: str, secret: str) -> None:
     url, data = f"tcp://127.0.0.1:{free_ports(1)[0]}", {"path": str(tmp_path / "data")}
     with build_peer(load_settings(write_config(tmp_path, [["a", url]], secret="hush", data=data), id="a")):
         pass
@@ -194,7 +194,7 @@ def test_data_of_another_cluster_is_one_line(tmp_path: Path, peer_id: str, secre
     assert_fails_in_one_line(run_command("run", "-c", config, peer_id), str(tmp_path / "data"))
 
 
-def test_damaged_data_is_one_line(one: Path, tmp_path: Path) -> None:
+def test_corrupt_data_is_one_line(one: Path, tmp_path: Path) -> None:
     directory = tmp_path / "data" / "a"
     directory.mkdir(parents=True)
     (directory / "snap").write_bytes(b"not a snapshot, but long enough to be one" * 10)
@@ -225,7 +225,7 @@ class FailingPeer:
 @pytest.mark.parametrize(
     ("indexes", "starts"), [([5, 5], 2), ([5, 7, 5], 3), ([None], 1)], ids=["again", "another, then again", "no entry"]
 )
-def test_a_peer_whose_log_is_damaged_starts_anew_but_once_for_each_entry(
+def test_restarts_once_per_corrupt_entry(
     indexes: list[int | None], starts: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     peers = [FailingPeer(CorruptionError("damaged", path="a file", index=index)) for index in indexes]

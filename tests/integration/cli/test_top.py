@@ -11,37 +11,38 @@ from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, running_cluster, wait_for
 from support.process import Process
 from zmqraft.server import build_peer
+from zmqraft.utils import NO_RESPONSE
 
 
-def test_a_pipe_gets_one_table(tmp_path: Path) -> None:
+def test_prints_table_once_in_pipe(tmp_path: Path) -> None:
     present, gone = cluster_settings(tmp_path, 2)
     with build_peer(present) as peer:
         result = run_command("top", "-u", peer.url, "-k", SECRET.decode())
     title, head, *rows = result.stdout.decode().splitlines()
     assert (result.returncode, result.stderr) == (1, b"")
-    assert title == "there is no leader; 1 of 2 peers answer"
+    assert title == "no leader; 1 of 2 peers up"
     assert head.split()[:3] == ["id", "url", "state"]
     assert [row.split()[:2] for row in rows] == [["1", present.url], ["2", gone.url]]
-    assert rows[1].endswith("no answer")
+    assert rows[1].endswith(NO_RESPONSE)
 
 
-def test_addresses_are_shown_without_their_keys(tmp_path: Path) -> None:
+def test_urls_omit_keys(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     assert run_command("init", tmp_path, f"127.0.0.1:{port}").returncode == 0
     result = run_command("top", "-c", tmp_path / "cluster.yaml")
-    assert result.stdout.decode().splitlines()[2].split() == [f"tcp://127.0.0.1:{port}"] * 2 + ["no", "answer"]
+    assert result.stdout.decode().splitlines()[2].split() == [f"tcp://127.0.0.1:{port}"] * 2 + NO_RESPONSE.split()
     result = run_command("kv", "get", "-c", tmp_path / "cluster.yaml", "--timeout", "0.1", "name")
     assert b"tcp://127.0.0.1:%d " % port in result.stderr
     assert b" 0.1 s: " in result.stderr
 
 
-def test_it_says_why_there_is_this_leader(tmp_path: Path) -> None:
+def test_shows_leader_change_reason(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         result = run_command("top", "-u", peer.url, "-k", SECRET.decode())
     assert result.stdout.decode().splitlines()[-1].endswith("  1 leads in term 1: 1 is the only member")
 
 
-def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
+def test_keyboard_controls(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         terminal, inside = pty.openpty()
         command = [sys.executable, "-m", "zmqraft", "top", "-u", peer.url, "-k", SECRET.decode()]
@@ -55,7 +56,7 @@ def test_keys_work_on_a_terminal(tmp_path: Path) -> None:
                 return text in seen
 
             try:
-                wait_for(lambda: shows(b"1 leads in term 1"), "the leader")
+                wait_for(lambda: shows(b"leader: 1 (term 1)"), "the leader")
                 os.write(terminal, b"i")
                 wait_for(lambda: shows(b"commitIndex"), "the details of the peer")
                 os.write(terminal, b"p")

@@ -56,14 +56,14 @@ def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Pat
             cluster.begin()
             for said in cluster.wait_until_a_majority_fails():
                 assert said.count("stopped: ") <= 1
-                named |= set(re.findall(r"zmqraft skip \S+ (\d+)", said))
+                named |= set(re.findall(r"zmqraft data skip \S+ (\d+)", said))
         (index,) = named
         advice = run_command("doctor", "-c", cluster.config)
         assert advice.returncode == 3
         directories = [tmp_path / "data" / peer_id for peer_id in cluster.ids]
-        assert any(f"zmqraft skip {each} {index}\n" in advice.stdout.decode() for each in directories), advice
+        assert any(f"zmqraft data skip {each} {index}\n" in advice.stdout.decode() for each in directories), advice
         for peer_id in cluster.ids:
-            result = run_command("skip", tmp_path / "data" / peer_id, index)
+            result = run_command("data", "skip", tmp_path / "data" / peer_id, index)
             assert result.returncode == 0, result
             assert f"entry {index} (type STATE, request id ".encode() in result.stderr
         cluster.start()

@@ -75,10 +75,10 @@ def use_cluster(directory: Path, has_keys: bool) -> None:
     with (
         running_peer(config, "a"),
         running_peer(config, "b"),
-        Process(*ZMQRAFT, "subscribe", "-c", config) as subscriber,
+        Process(*ZMQRAFT, "log", "follow", "-c", config) as subscriber,
     ):
         for _ in range(2):
-            printed("update", "-c", config, input=DATA)
+            printed("log", "append", "-c", config, input=DATA)
             assert subscriber.readline() == DATA.decode()
 
 

@@ -22,8 +22,8 @@ from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from zmqraft import Client, KeyValue, Observer, Peer
-from zmqraft.cli.doctor import look
-from zmqraft.cli.findings import examine
+from zmqraft.cli.doctor.checks import run_checks
+from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
@@ -294,4 +294,4 @@ def test_doctor_reports_a_member_that_cannot_reach_another(tmp_path: Path, dns: 
         stack.enter_context(build_peer(settings[0]))
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         wanted = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
-        wait_for(lambda: any(wanted in each.wrong for each in examine(look(address))), "the finding")
+        wait_for(lambda: any(wanted in each.message for each in run_checks(probe_cluster(address))), "the finding")

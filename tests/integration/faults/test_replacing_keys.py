@@ -74,8 +74,8 @@ def forget(keys: Path, name: str) -> None:
 
 def tell_addresses(cluster: ProcessCluster, admin: str) -> None:
     """Tell the cluster the addresses in its configuration file."""
-    arguments = ("--addresses", "--timeout", str(WAIT_TIMEOUT_S), "--keys", cluster.keys / admin)
-    result = run_command("config", "-c", cluster.config, *arguments)
+    arguments = ("--timeout", str(WAIT_TIMEOUT_S), "--keys", cluster.keys / admin)
+    result = run_command("member", "update", "-c", cluster.config, *arguments)
     assert result.returncode == 0, result.stderr.decode()
 
 
@@ -124,13 +124,13 @@ def test_peers_move(tmp_path: Path) -> None:
                 cluster.config.write_text(cluster.config.read_text().replace(old, new))
             cluster.start(*moving)
             assert all(cluster.running[peer_id].has_logged("If the file is outdated, correct it") for peer_id in moving)
-            info = run_command("info", "-c", cluster.config)
+            info = run_command("status", "-c", cluster.config)
             assert info.returncode == 0, info
             assert [line[:1] for line in info.stdout.splitlines()] == [b"i", b"1", b"2", b"3"]
             if len(moving) == 1:
                 doctor = run_command("doctor", "-c", cluster.config).stdout
-                assert b"tell the cluster: " in doctor
-                assert b"gets no answer" not in doctor
+                assert b"zmqraft member update" in doctor
+                assert b"receives no responses" not in doctor
             tell_addresses(cluster, "admin")
             with cluster.client() as client:
                 index = client.request_update(None, b"after")

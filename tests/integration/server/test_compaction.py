@@ -155,7 +155,7 @@ def test_a_compaction_waits_for_the_request_ids_if_there_may_be_peers_of_zmq_raf
         assert peer.compact().result(60.0) == 11
         assert peer.engine.log.first_index == 1
         wait_for(lambda: client.request_log_info().waits_for, "the reason")
-        assert main(["info", "-u", peer.url, "-k", SECRET.decode()]) == 0
+        assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         assert "1 cannot compact its log yet: the request ids up to entry 11 must be" in capsys.readouterr().err
         update(client, 10)
         # Otherwise no snapshot would ever be old enough.
@@ -210,10 +210,10 @@ def test_entries_stay_until_a_consumer_has_read_them(
         # Both the peer and the consumer were restarted.
         # At first, the state machine still has to apply the entries.
         wait_for(lambda: "billing" in (client.request_log_info().waits_for or ""), "the reason")
-        assert main(["info", "-u", peer.url, "-k", SECRET.decode()]) == 0
+        assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         shown = capsys.readouterr().err
         assert f"cannot compact its log yet: billing must read the entries up to {last} first" in shown
-        assert "the consumer billing has read up to entry 0, " in shown
+        assert "consumer billing has read up to entry 0, " in shown
         with subscriber_of(peer) as subscriber:
             assert [subscriber.get(60.0).index for _ in range(last)] == list(range(1, last + 1))
             assert peer.engine.log.first_index == 1

@@ -132,8 +132,8 @@ def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
                 config = write_config(tmp_path, peers, secret=SECRET.decode(), keys="keys")
                 # The next step would lock out programs without keys, so nobody should be told to hurry.
                 assert b"disagree" not in run_command("doctor", "-c", config).stdout
-                assert run_command("config", "-c", config).stderr == b""
-                result = run_command("config", "-c", config, "--addresses", "--timeout", str(WAIT_TIMEOUT_S))
+                assert run_command("member", "list", "-c", config).stderr == b""
+                result = run_command("member", "update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
                 assert result.returncode == 0, result.stderr.decode()
                 cluster.wait_until_equal()
                 load.wait_for_more()

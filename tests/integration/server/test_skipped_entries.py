@@ -93,7 +93,7 @@ def test_the_entry_is_named_at_the_next_start(data: DataSettings) -> None:
     with pytest.raises(PeerFailedError) as raised:
         guarded.apply_entries(entries(data, 4, 10), 3)
     assert "on entry 7 (type STATE, request id " in str(raised.value)
-    assert f"`zmqraft skip {data.directory} 7`" in str(raised.value)
+    assert f"`zmqraft data skip {data.directory} 7`" in str(raised.value)
     assert isinstance(raised.value.__cause__, KeyError)
     assert machine.batches == [(1, 3), (4, 4), (5, 5), (6, 6), (7, 7)]
     skip_entries(data, [BAD])
@@ -167,7 +167,7 @@ def test_a_peer_runs_again(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_
 
 
 def test_the_command(data: DataSettings) -> None:
-    result = run_command("skip", data.directory, 3, BAD)
+    result = run_command("data", "skip", data.directory, 3, BAD)
     assert (result.returncode, result.stdout) == (0, b"")
     assert [line.split(b" (")[0][-8:] for line in result.stderr.splitlines()] == [b" entry 3", b" entry 7"]
-    assert_fails_in_one_line(run_command("skip", data.directory, 12), "zmqraft: entry 12 is not in the log")
+    assert_fails_in_one_line(run_command("data", "skip", data.directory, 12), "zmqraft: entry 12 is not in the log")

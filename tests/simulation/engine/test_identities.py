@@ -133,7 +133,7 @@ def test_rejects_same_leader_id_from_other_cluster() -> None:
 
 
 def test_leader_ignores_pings_from_former_member() -> None:
-    """After ``zmqraft recover``, a response would lift the old members into the survivor's term."""
+    """After ``zmqraft data recover``, a response would lift the old members into the survivor's term."""
     cluster = VirtualCluster(1)
     cluster.start()
     cluster.commit(b"first")

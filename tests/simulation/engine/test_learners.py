@@ -1,4 +1,4 @@
-"""Learners in unusual situations: after `zmqraft recover`, during a leadership transfer, and with malformed reports."""
+"""Learners in unusual situations: after `zmqraft data recover`, during a leadership transfer, with bad reports."""
 
 from __future__ import annotations
 

@@ -34,11 +34,11 @@ def entries(data: Sequence[bytes] = LINES, indexes: Sequence[int] = INDEXES) -> 
     ],
     ids=["nothing", "one missing", "one twice", "order", "index", "bytes"],
 )
-def test_a_difference_is_found_and_named(written: list[LogEntry], reason: str) -> None:
+def test_difference_reports_first_mismatch(written: list[LogEntry], reason: str) -> None:
     assert difference(written, LINES, INDEXES) == reason
 
 
-def test_an_interruption_ends_a_wait_that_would_last() -> None:
+def test_signal_interrupts_wait() -> None:
     with Interruption() as interruption:
         interruption.check()
         assert interruption.wait_for(lambda: "found", "nothing was found", timeout=0.0) == "found"

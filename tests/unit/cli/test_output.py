@@ -1,4 +1,4 @@
-"""What the commands write to standard output and to the log."""
+"""JSON encoding of data and log records."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zmqraft.cli.output import JsonFormatter, encode_data
 
 
 @pytest.mark.parametrize(
-    ("data", "encoding", "members"),
+    ("data", "encoding", "fields"),
     [
         (b"text", "text", {"data": "text"}),
         ("ünï\n\0".encode(), "text", {"data": "ünï\n\0"}),
@@ -21,11 +21,11 @@ from zmqraft.cli.output import JsonFormatter, encode_data
         (b"text", "base64", {"data": "dGV4dA==", "encoding": "base64"}),
     ],
 )
-def test_data_appears_in_json_without_loss(data: bytes, encoding: str, members: dict[str, str]) -> None:
-    assert encode_data(data, encoding) == members
+def test_encode_data(data: bytes, encoding: str, fields: dict[str, str]) -> None:
+    assert encode_data(data, encoding) == fields
 
 
-def test_a_log_record_is_one_line_of_json() -> None:
+def test_json_log_format() -> None:
     try:
         raise ValueError("two\nlines")
     except ValueError as error:

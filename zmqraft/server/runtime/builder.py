@@ -154,7 +154,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         address = split_key(own.url)[0]
         logger.warning(
             "%s starts at %s, as in its configuration file, but the cluster knows it at %s. If it has moved, tell the "
-            "cluster: zmqraft config -c FILE --addresses. If the file is outdated, correct it, and restart the peer",
+            "cluster: zmqraft member update -c FILE. If the file is outdated, correct it, and restart the peer",
             own.id,
             address,
             split_key(known_url)[0],
@@ -164,7 +164,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
     if different := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
         logger.warning(
             "the list of peers lacks these members, or has other urls for them: %s. Editing the list only adds peers. "
-            "To see or change the members, run: zmqraft config -c FILE",
+            "To see the members, run: zmqraft member list -c FILE",
             ", ".join(sorted(different)),
         )
     if own is not None and split_key(known_url or own.url)[0] not in (split_key(own.url)[0], own.plain):

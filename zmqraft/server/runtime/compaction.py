@@ -455,6 +455,6 @@ def configuration_at(
     if base[1] == 0 and (later := log.config_indexes()):
         # A peer that has started without data has only its own list as the base, which may have been edited.
         change, _ = configuration_at(later[0], log, base)
-        if change.is_joint or change.consumers:  # Otherwise, `zmqraft recover` may have written it.
+        if change.is_joint or change.consumers:  # Otherwise, `zmqraft data recover` may have written it.
             return ClusterConfiguration(change.old or change.peers), 0
     return base

@@ -1,20 +1,17 @@
-"""``zmqraft dump``: prints the entries of a log, the data of a snapshot or the records of a state file.
-
-Damaged data is reported on standard error and skipped. The exit status is then 1.
-"""
+"""``zmqraft data dump``: print log entries, snapshot data or state records."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import re
-from collections.abc import Iterator
 from typing import Any
 
 import click
 
-from zmqraft.cli.options import data_path, json_option
-from zmqraft.cli.output import Output, decode_msgpack, encode_data, plain, remark
+from zmqraft.cli.data.files import path_argument
+from zmqraft.cli.options import json_option
+from zmqraft.cli.output import Output, decode_msgpack, encode_data, notice, to_json_value
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import CorruptionError, shown
 from zmqraft.protocol import LogEntry
@@ -26,17 +23,16 @@ from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
 
-FORMATS = ("raw", "hex", "msgpack")
 _SNAPSHOT_READ_SIZE = 1 << 16
 
 #: The first and last index of each range, in ascending order and without overlaps.
 _Ranges = tuple[tuple[int, int], ...]
-_EVERYTHING: _Ranges = ((1, INTEGER_MAX),)
+_ALL: _Ranges = ((1, INTEGER_MAX),)
 _RANGE = re.compile(r"(\d{0,16}):(\d{0,16})|(\d{1,16})", re.ASCII)
 
 
 def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None) -> _Ranges:
-    """Parse ranges such as ``100:110,1000:``. Both ends are part of a range, and each may be missing."""
+    """Parse ranges such as ``100:110,1000:``. Both bounds are inclusive and optional."""
     ranges: list[tuple[int, int]] = []
     for text in map(str.strip, value.split(",") if value is not None else ()):
         match = _RANGE.fullmatch(text)
@@ -57,8 +53,7 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
 
 
 @click.command()
-@data_path
-@json_option("each entry")
+@path_argument
 @click.option(
     "--range",
     "ranges",
@@ -69,18 +64,19 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
 @click.option(
     "--format",
     "data_format",
-    type=click.Choice(FORMATS),
+    type=click.Choice(("raw", "hex", "msgpack")),
     default="hex",
     show_default=True,
-    help="How to print the data. raw prints only the data, unchanged (with --json: as text or base64). "
-    "msgpack decodes MessagePack to JSON, and prints other data in hex.",
+    help="raw prints only the data (with --json: as text or base64). msgpack decodes to JSON, and falls back to hex.",
 )
+@json_option
 def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
-    """Print log entries, a snapshot or the records of a state file.
+    """Print log entries, snapshot data or state records.
 
-    PATH is a data directory, a log, an index file, a snapshot or a state file. Each entry is printed with its index,
-    term, type, request id and data. Entries that a snapshot has replaced are printed as long as their files exist. The
-    exit status is 1 if something is damaged or a range has no entries.
+    PATH is a data directory, a log directory, or a single file in them. Each entry is printed with its index, term,
+    type, request ID and data. Compacted entries are included as long as their files exist.
+
+    Corrupt data is reported and skipped. Exits with 1 if data is corrupt or a range has no entries.
     """
     kind = detect_kind(OS_FILE_SYSTEM, path)
     if ranges and kind in (Kind.SNAPSHOT, Kind.STATE):
@@ -92,14 +88,14 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
         dumper.dump_state(path)
     else:
         files = [file for file in data_files(OS_FILE_SYSTEM, path) if file.kind is Kind.INDEX]
-        dumper.dump_log(files, ranges or _EVERYTHING)
+        dumper.dump_log(files, ranges or _ALL)
         for first, last in dumper.empty_ranges if ranges else ():
-            dumper.complain(f"{path}: no entries in the range {first}:{'' if last == INTEGER_MAX else last}")
+            dumper.report_error(f"{path}: no entries in the range {first}:{'' if last == INTEGER_MAX else last}")
     return dumper.status
 
 
 class _Dumper:
-    """Prints entries, snapshots and state records in the chosen format."""
+    """Prints entries, snapshots and state records in the selected format."""
 
     def __init__(self, data_format: str, as_json: bool) -> None:
         self.output = Output()
@@ -108,12 +104,10 @@ class _Dumper:
         self._format = data_format
         self._as_json = as_json
 
-    def complain(self, text: str) -> None:
+    def report_error(self, text: str) -> None:
         """Report a problem on standard error."""
-        remark(text)
+        notice(text)
         self.status = 1
-
-    # --- entries --------------------------------------------------------------------------------------------------
 
     def dump_log(self, files: list[DataFile], ranges: _Ranges) -> None:
         """Print the entries in the ranges."""
@@ -134,60 +128,57 @@ class _Dumper:
         try:
             file = IndexFile.open(path.path, fs=OS_FILE_SYSTEM, writable=False, tolerant=True)
         except CorruptionError as error:
-            self.complain(str(error))
+            self.report_error(str(error))
             return None
         stack.callback(file.close)
         # A log can have many files, so keep this one closed and its table out of memory until it is read.
         file.release()
         if file.table_error is not None:
-            self.complain(str(file.table_error))
+            self.report_error(str(file.table_error))
         return file
 
     def _dump_file(self, file: IndexFile, first: int, last: int, may_be_torn: bool) -> None:
         torn_from = last + 1
         if may_be_torn:
-            # If the file is damaged, that is reported for each entry.
+            # Corruption is reported below, per entry.
             with contextlib.suppress(CorruptionError):
                 torn_from = file.first_index + count_untorn(file)
         for found, slot in file.parts(first, min(last, torn_from - 1)):
             if isinstance(found, CorruptionError):
                 if self._as_json:
                     self.output.json({"index": found.index, "offset": found.offset, "error": str(found)})
-                self.complain(str(found))
+                self.report_error(str(found))
             else:
                 for entry in found:
-                    # Without a slot, the entries match their checksums.
+                    # A slot is returned only for entries without checksums.
                     self._write_entry(entry, slot is None)
         if torn_from <= last:
-            what = f"entries {torn_from} to {last} were not written completely"
-            remark(f"{file.path}: {what}; the peer removes them when it starts")
+            notice(f"{file.path}: entries {torn_from} to {last} are torn; the peer discards them at its next start")
         file.release()
 
-    def _write_entry(self, entry: LogEntry, proved: bool) -> None:
+    def _write_entry(self, entry: LogEntry, verified: bool) -> None:
         name = entry.type.name
         if self._as_json:
             record = {"index": entry.index, "term": entry.term, "type": name, "requestId": entry.request_id.hex()}
-            self.output.json({**record, "checksum": proved, **self._data(entry.data)})
+            self.output.json({**record, "checksum": verified, **self._data(entry.data)})
         elif self._format == "raw":
             self.output.write(entry.data)
         else:
-            data = self._shown(entry.data)
+            data = self._format_data(entry.data)
             self.output.line(f"{entry.index} {entry.term} {name} {entry.request_id.hex()} {data}")
 
     def _data(self, data: bytes) -> dict[str, Any]:
-        """Return the fields of a JSON object that represent ``data``."""
+        """Return the JSON fields for ``data``."""
         if self._format == "msgpack":
             with contextlib.suppress(ValueError):
                 return {"data": decode_msgpack(data), "encoding": "msgpack"}
         return encode_data(data, "text" if self._format == "raw" else "hex")
 
-    def _shown(self, data: bytes) -> str:
+    def _format_data(self, data: bytes) -> str:
         if self._format == "msgpack":
             with contextlib.suppress(ValueError):
                 return json.dumps(decode_msgpack(data))
         return data.hex()
-
-    # --- other files ----------------------------------------------------------------------------------------------
 
     def dump_snapshot(self, path: str) -> None:
         """Print the data of a snapshot."""
@@ -197,7 +188,7 @@ class _Dumper:
             for offset in range(0, snapshot.size, _SNAPSHOT_READ_SIZE):
                 data = snapshot.read(offset, _SNAPSHOT_READ_SIZE)
                 if self._as_json:
-                    # A piece may end in the middle of a character.
+                    # A chunk may end in the middle of a character.
                     encoding = "base64" if self._format == "raw" else "hex"
                     self.output.json({"offset": offset, **encode_data(data, encoding)})
                 elif self._format == "raw":
@@ -209,18 +200,14 @@ class _Dumper:
 
     def dump_state(self, path: str) -> None:
         """Print each record of a state file."""
-        for record in self._records(path):
-            content = {str(key): plain(value) for key, value in record.content.items()}
-            if self._as_json:
-                self.output.json({"offset": record.offset, "checksum": record.has_checksum, "record": content})
+        for record in read_state_file(OS_FILE_SYSTEM, path)[1]:
+            if isinstance(record, CorruptionError):
+                self.report_error(str(record))
+            elif not isinstance(record, StateRecord):
+                notice(f"{path}: the record at offset {record.offset} is torn ({record.reason})")
             else:
-                self.output.line(f"{record.offset} {json.dumps(content)}")
-
-    def _records(self, path: str) -> Iterator[StateRecord]:
-        for found in read_state_file(OS_FILE_SYSTEM, path)[1]:
-            if isinstance(found, StateRecord):
-                yield found
-            elif isinstance(found, CorruptionError):
-                self.complain(str(found))
-            else:
-                remark(f"{path}: the record at offset {found.offset} was not written completely ({found.reason})")
+                content = {str(key): to_json_value(value) for key, value in record.content.items()}
+                if self._as_json:
+                    self.output.json({"offset": record.offset, "checksum": record.has_checksum, "record": content})
+                else:
+                    self.output.line(f"{record.offset} {json.dumps(content)}")

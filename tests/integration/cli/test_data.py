@@ -1,4 +1,4 @@
-"""``inspect``, ``list``, ``dump`` and ``verify`` on intact and damaged files of zmqraft and zmq-raft."""
+"""``zmqraft data inspect``, ``dump`` and ``verify`` on intact and corrupt files of zmqraft and zmq-raft."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile
 
 COMPAT = Path(__file__).parents[2] / "compat" / "data"
 EXPECTED: dict[str, Any] = json.loads((COMPAT / "expected.json").read_text())
-TOOLS = ("inspect", "list", "dump", "verify")
+TOOLS = ("inspect", "dump", "verify")
 #: The MessagePack form of {"a": [1, nil]}.
 PACKED = b"\x81\xa1a\x92\x01\xc0"
 INDEX_FILE = "log/00000/00/00/00000000000008.rlog"
@@ -44,19 +44,19 @@ def data(tmp_path: Path) -> Path:
     return path
 
 
-def said(*arguments: str | Path, status: int = 0) -> list[str]:
+def output_lines(*arguments: str | Path, status: int = 0) -> list[str]:
     """Return the lines that the command prints. Standard error must be empty, unless the status is not 0."""
-    result = run_command(*arguments)
+    result = run_command("data", *arguments)
     assert result.returncode == status
     assert status or not result.stderr
     return result.stdout.decode().splitlines()
 
 
 def objects(*arguments: str | Path, status: int = 0) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in said(*arguments, "--json", status=status)]
+    return [json.loads(line) for line in output_lines(*arguments, "--json", status=status)]
 
 
-def damage(path: Path, needle: bytes) -> int:
+def corrupt(path: Path, needle: bytes) -> int:
     """Change a byte where ``needle`` last occurs in a file. Return its offset."""
     content = bytearray(path.read_bytes())
     offset = content.rindex(needle)
@@ -68,20 +68,20 @@ def damage(path: Path, needle: bytes) -> int:
 # --- inspect --------------------------------------------------------------------------------------------------------
 
 
-def test_inspect_a_directory(data: Path) -> None:
-    directory, snapshot, log, state = objects("inspect", data)
+def test_inspect_directory(data: Path) -> None:
+    directory, log, snapshot, *_, state = objects("inspect", data)
     assert directory == {"path": str(data), "kind": "data directory", "lockedBy": None}
     assert (snapshot["index"], snapshot["term"], snapshot["dataSize"], snapshot["checksums"]) == (2, 1, 6, True)
     assert [segment["token"] for segment in snapshot["segments"]] == ["SNAP", "META", "CRCS", "DATA"]
     assert (log["kind"], log["files"], log["firstIndex"], log["lastIndex"]) == ("log", 2, 3, 12)
     assert (state["currentTerm"], state["votedFor"], state["peerId"]) == (4, "b", "a")
     assert (state["peers"], state["peersIndex"]) == ([["a", "tcp://127.0.0.1:8047"]], 12)
-    lines = said("inspect", data)
+    lines = output_lines("inspect", data)
     assert f"{data / 'raft.pers'}: state file" in lines
     assert '  votedFor: "b"' in lines
 
 
-def test_inspect_an_index_file(data: Path) -> None:
+def test_inspect_index_file(data: Path) -> None:
     (record,) = objects("inspect", data / INDEX_FILE)
     assert (record["firstIndex"], record["lastIndex"], record["entries"], record["capacity"]) == (8, 12, 5, 8)
     assert (record["state"], record["checksums"], record["leftovers"]) == ("closed", True, 0)
@@ -89,58 +89,55 @@ def test_inspect_an_index_file(data: Path) -> None:
     assert record["fileSize"] == (data / INDEX_FILE).stat().st_size
 
 
-def test_inspect_what_zmq_raft_wrote() -> None:
+def test_inspect_zmq_raft_files() -> None:
     (state,) = objects("inspect", COMPAT / "raft.pers")
     expected = EXPECTED["raft.pers"]
     assert {name: state[name] for name in ("currentTerm", "votedFor", "peersIndex")} == {
         name: expected[name] for name in ("currentTerm", "votedFor", "peersIndex")
     }
     assert (state["checksums"], state["tornAt"]) == (False, None)
-    _, snapshot, log = objects("inspect", COMPAT / "installed")
+    _, log, snapshot, *_ = objects("inspect", COMPAT / "installed")
     assert (snapshot["index"], snapshot["checksums"], log["firstIndex"], log["lastIndex"]) == (50, False, 51, 53)
 
 
-def test_inspect_a_damaged_header(data: Path) -> None:
-    damage(data / INDEX_FILE, b"RLOG")
-    *_, log, index_file, state = objects("inspect", data, status=1)
+def test_inspect_corrupt_header(data: Path) -> None:
+    corrupt(data / INDEX_FILE, b"RLOG")
+    _, log, *_, index_file, state = objects("inspect", data, status=1)
     assert (log["lastIndex"], state["currentTerm"]) == (7, 4)
     assert index_file["errorOffset"] == 0
     assert "where b'RLOG' is expected" in index_file["error"]
-    assert any("DAMAGED: begins with" in line for line in said("inspect", data, status=1))
+    assert any('error: "begins with' in line for line in output_lines("inspect", data, status=1))
 
 
-# --- list -----------------------------------------------------------------------------------------------------------
-
-
-def test_list(data: Path) -> None:
-    rows = [line.split() for line in said("list", data)]
+def test_inspect_file_table(data: Path) -> None:
+    rows = [line.split() for line in output_lines("inspect", data)[-5:]]
     assert rows[0] == ["file", "state", "first", "last", "entries", "data", "bytes", "file", "bytes"]
     assert [row[:5] for row in rows[1:]] == [
-        ["snap", "ok", "-", "2", "-"],
+        ["snap", "ok", "-", "-", "-"],
         ["log/00000/00/00/00000000000003.rlog", "closed", "3", "7", "5"],
         [INDEX_FILE, "closed", "8", "12", "5"],
         ["raft.pers", "ok", "-", "-", "-"],
     ]
-    records = objects("list", data)
+    records = objects("inspect", data)[2:]
     assert [record["fileSize"] for record in records] == [Path(record["path"]).stat().st_size for record in records]
 
 
-def test_list_says_what_is_damaged_torn_or_without_checksums(data: Path) -> None:
-    damage(data / INDEX_FILE, b"RLOG")
-    damage(data / "snap", b"state")
+def test_inspect_file_states(data: Path) -> None:
+    corrupt(data / INDEX_FILE, b"RLOG")
+    corrupt(data / "snap", b"state")
     with open(data / "raft.pers", "ab") as file:
         file.write(b"\x82\xa5")
-    states = [record["state"] for record in objects("list", data, status=1)]
+    states = [record["state"] for record in objects("inspect", data, status=1)[2:]]
     assert states == ["DAMAGED", "closed", "DAMAGED", "torn"]
-    assert {record["state"] for record in objects("list", COMPAT / "multifile")} == {"unknown"}
+    assert {record["state"] for record in objects("inspect", COMPAT / "multifile")[2:]} == {"unknown"}
 
 
 # --- dump -----------------------------------------------------------------------------------------------------------
 
 
-def test_dump_in_every_format(data: Path) -> None:
+def test_dump_formats(data: Path) -> None:
     def dumped(*arguments: str) -> bytes:
-        return printed("dump", data, *arguments)
+        return printed("data", "dump", data, *arguments)
 
     ids = {index: make_entry(index, term).request_id.hex() for index, term in ((10, 2), (12, 4))}
     assert dumped("--range", "10:").decode().splitlines() == [
@@ -167,7 +164,7 @@ def test_dump_in_every_format(data: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(name for name, value in EXPECTED.items() if "entries" in value))
-def test_dump_what_zmq_raft_wrote(name: str) -> None:
+def test_dump_zmq_raft_files(name: str) -> None:
     expected = EXPECTED[name]
     entries = objects("dump", COMPAT / name, "--range", f"{expected['first_index']}:")
     assert [
@@ -197,20 +194,20 @@ def test_dump_what_zmq_raft_wrote(name: str) -> None:
 )
 def test_dump_ranges(data: Path, ranges: str, indexes: list[int]) -> None:
     assert [entry["index"] for entry in objects("dump", data, "--range", ranges)] == indexes
-    assert [int(line.split()[0]) for line in said("dump", data / "log", "--range", ranges)] == indexes
+    assert [int(line.split()[0]) for line in output_lines("dump", data / "log", "--range", ranges)] == indexes
 
 
 @pytest.mark.parametrize(
     "ranges", ["", ",", "5:3", "0:4", "0", "x", "1:2:3", "-1", "1,", "1-2", "9007199254740992", "9" * 5000, "\u0661"]
 )
-def test_nonsense_ranges_are_one_line(data: Path, ranges: str) -> None:
-    result = run_command("dump", data, "--range", ranges)
+def test_dump_rejects_invalid_ranges(data: Path, ranges: str) -> None:
+    result = run_command("data", "dump", data, "--range", ranges)
     assert_fails_in_one_line(result, "is not a range of indexes")
     assert len(result.stderr) < 300
 
 
-def test_dump_a_range_in_which_nothing_is(data: Path) -> None:
-    result = run_command("dump", data, "--range", "1:3,50:60,70:")
+def test_dump_reports_empty_ranges(data: Path) -> None:
+    result = run_command("data", "dump", data, "--range", "1:3,50:60,70:")
     assert [line.split()[0] for line in result.stdout.splitlines()] == [b"3"]
     assert result.stderr.decode().splitlines() == [
         f"zmqraft: {data}: no entries in the range 50:60",
@@ -218,9 +215,9 @@ def test_dump_a_range_in_which_nothing_is(data: Path) -> None:
     ]
 
 
-def test_dump_passes_over_what_is_damaged(data: Path) -> None:
-    offset = damage(data / INDEX_FILE, PACKED)
-    result = run_command("dump", data)
+def test_dump_skips_corrupt_entries(data: Path) -> None:
+    offset = corrupt(data / INDEX_FILE, PACKED)
+    result = run_command("data", "dump", data)
     assert [int(line.split()[0]) for line in result.stdout.splitlines()] == [3, 4, 5, 6, 7, 8, 9, 11, 12]
     (line,) = result.stderr.decode().splitlines()
     assert f"{data / INDEX_FILE}: entry 10 at offset {offset - ENTRY_HEADER_SIZE} does not match its checksum" in line
@@ -228,9 +225,9 @@ def test_dump_passes_over_what_is_damaged(data: Path) -> None:
     assert [(entry["index"], entry["offset"]) for entry in bad] == [(10, offset - ENTRY_HEADER_SIZE)]
 
 
-def test_dump_other_files(data: Path) -> None:
+def test_dump_snapshot_and_state_file(data: Path) -> None:
     def dumped(*arguments: str | Path, status: int = 0) -> bytes:
-        result = run_command("dump", *arguments)
+        result = run_command("data", "dump", *arguments)
         assert result.returncode == status
         return result.stdout
 
@@ -243,9 +240,9 @@ def test_dump_other_files(data: Path) -> None:
     assert second["record"]["peersIndex"] == 12
     dumped(data / "snap", "--range", "1:", status=2)
     dumped(data / "snap", "--format", "msgpack", status=2)
-    damage(data / "snap", b"state")
+    corrupt(data / "snap", b"state")
     assert dumped(data / "snap", status=1) == b""
-    damage(data / "raft.pers", b"peers")
+    corrupt(data / "raft.pers", b"peers")
     assert len(dumped(data / "raft.pers", status=1).splitlines()) == 1
 
 
@@ -260,13 +257,13 @@ def test_dump_other_files(data: Path) -> None:
         (b"\xcf" + b"\xff" * 8, 2**64 - 1),
     ],
 )
-def test_messagepack_that_json_does_not_have(data: bytes, value: object) -> None:
+def test_decode_msgpack_types_without_json_equivalent(data: bytes, value: object) -> None:
     assert decode_msgpack(data) == value
     json.dumps(value, allow_nan=False)
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x01\x02", b"\xa1\xff", b"\x91" * 200 + b"\x01", b"\x91" * 5000])
-def test_what_is_not_messagepack(data: bytes) -> None:
+def test_decode_msgpack_rejects_invalid_data(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"MessagePack|deep"):
         decode_msgpack(data)
 
@@ -274,8 +271,8 @@ def test_what_is_not_messagepack(data: bytes) -> None:
 # --- verify ---------------------------------------------------------------------------------------------------------
 
 
-def test_verify_a_good_directory(data: Path) -> None:
-    lines = said("verify", data)
+def test_verify_intact_directory(data: Path) -> None:
+    lines = output_lines("verify", data)
     assert [line.split(": ")[1] for line in lines] == ["ok"] * 4
     assert f"{data / INDEX_FILE}: ok: index file, firstIndex 8, lastIndex 12, dataSize" in lines[2]
     assert [(record["kind"], record["state"], record["findings"]) for record in objects("verify", data)] == [
@@ -286,20 +283,20 @@ def test_verify_a_good_directory(data: Path) -> None:
     ]
 
 
-def test_verify_names_every_place(data: Path) -> None:
-    offset = damage(data / INDEX_FILE, PACKED)
-    second = damage(data / INDEX_FILE, b"text")
-    damage(data / "snap", b"state")
+def test_verify_locates_all_corruption(data: Path) -> None:
+    offset = corrupt(data / INDEX_FILE, PACKED)
+    second = corrupt(data / INDEX_FILE, b"text")
+    corrupt(data / "snap", b"state")
     with open(data / "raft.pers", "ab") as file:
         file.write(b"\x82\xa5")
-    result = run_command("verify", data)
+    result = run_command("data", "verify", data)
     lines = [line for line in result.stdout.decode().splitlines() if INDEX_FILE in line]
     assert len(lines) == 2
     for line, index, at in zip(lines, (10, 12), (offset, second), strict=True):
         where = f"entry {index} at offset {at - ENTRY_HEADER_SIZE}"
         assert line.startswith(f"{data / INDEX_FILE}: bad: {where} does not match its checksum")
     (line,) = result.stderr.decode().splitlines()
-    assert line.startswith(f"zmqraft: damaged: {data / 'snap'}, {data / INDEX_FILE}; ")
+    assert line.startswith(f"zmqraft: corrupt: {data / 'snap'}, {data / INDEX_FILE}; ")
     records = objects("verify", data, status=1)
     assert [record["state"] for record in records] == ["bad", "ok", "bad", "torn"]
     assert [(found["index"], found["offset"]) for found in records[2]["findings"]] == [
@@ -308,13 +305,13 @@ def test_verify_names_every_place(data: Path) -> None:
     ]
 
 
-def test_what_zmq_raft_wrote_is_unknown_and_no_failure(tmp_path: Path) -> None:
+def test_verify_zmq_raft_files_are_unknown(tmp_path: Path) -> None:
     data = shutil.copytree(COMPAT / "multifile", tmp_path / "data")
     data.chmod(0o755)
-    result = run_command("verify", data)
-    assert (result.returncode, f"other users of this machine can read {data};" in result.stderr.decode()) == (0, True)
+    result = run_command("data", "verify", data)
+    assert (result.returncode, f"{data} is world-readable;" in result.stderr.decode()) == (0, True)
     data.chmod(0o700)
-    lines = said("verify", data)
+    lines = output_lines("verify", data)
     assert all(": unknown: offset " in line for line in lines)
     assert len(lines) == 5
 
@@ -323,43 +320,43 @@ def test_what_zmq_raft_wrote_is_unknown_and_no_failure(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-def test_a_path_with_nothing_of_a_peer_is_one_line(tool: str, tmp_path: Path) -> None:
+def test_invalid_path_is_one_line(tool: str, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("hello\n")
     (tmp_path / "nothing").write_text("")
     (tmp_path / "empty").mkdir(0o700)
     os.mkfifo(tmp_path / "pipe")
-    assert_fails_in_one_line(run_command(tool, tmp_path / "pipe"), "pipe: neither a file nor a directory")
-    assert_fails_in_one_line(run_command(tool, tmp_path / "empty"), "empty: not the data directory")
-    assert_fails_in_one_line(run_command(tool, tmp_path / "text"), "begins with b'hell'")
-    assert run_command(tool, tmp_path / "nothing").returncode == 1
-    assert run_command(tool, tmp_path / "missing").returncode == 2
+    assert_fails_in_one_line(run_command("data", tool, tmp_path / "pipe"), "pipe: neither a file nor a directory")
+    assert_fails_in_one_line(run_command("data", tool, tmp_path / "empty"), "empty: not the data directory")
+    assert_fails_in_one_line(run_command("data", tool, tmp_path / "text"), "begins with b'hell'")
+    assert run_command("data", tool, tmp_path / "nothing").returncode == 1
+    assert run_command("data", tool, tmp_path / "missing").returncode == 2
 
 
-def test_a_running_peer_is_not_disturbed(tmp_path: Path) -> None:
+def test_tools_work_on_running_peer(tmp_path: Path) -> None:
     path = tmp_path / "1"
     with running_cluster(tmp_path, 1) as (peer,):
         peer.update(b"1").result(WAIT_TIMEOUT_S)
         assert objects("inspect", path)[0]["lockedBy"] == os.getpid()
-        assert {record["state"] for record in objects("list", path)} == {"ok", "open"}
+        assert {record["state"] for record in objects("inspect", path)[2:]} == {"ok", "open"}
         assert [record["data"] for record in objects("dump", path) if record["type"] == "STATE"] == [b"1".hex()]
-        result = run_command("verify", path, "--json")
+        result = run_command("data", "verify", path, "--json")
         assert f"in use by process {os.getpid()}" in result.stderr.decode()
         assert {json.loads(line)["state"] for line in result.stdout.splitlines()} == {"ok"}
         peer.update(b"2").result(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-def test_nothing_is_changed(tool: str, data: Path, tmp_path: Path) -> None:
-    """The tools do not even repair damaged, torn or incomplete files."""
-    damage(data / INDEX_FILE, PACKED)
+def test_tools_are_read_only(tool: str, data: Path, tmp_path: Path) -> None:
+    """The tools do not repair corrupt, torn or incomplete files."""
+    corrupt(data / INDEX_FILE, PACKED)
     content = (data / "log/00000/00/00/00000000000003.rlog").read_bytes()
     (data / "log/00000/00/00/00000000000003.rlog").write_bytes(content[:-3])
     with open(data / "raft.pers", "ab") as file:
         file.write(b"\x82\xa5")
-    shutil.copytree(COMPAT / "truncated", tmp_path / "theirs")
+    shutil.copytree(COMPAT / "truncated", tmp_path / "zmq-raft")
     before = {file: (file.stat().st_mtime_ns, file.read_bytes()) for file in tmp_path.rglob("*") if file.is_file()}
-    run_command(tool, data)
-    run_command(tool, tmp_path / "theirs")
+    run_command("data", tool, data)
+    run_command("data", tool, tmp_path / "zmq-raft")
     assert before == {
         file: (file.stat().st_mtime_ns, file.read_bytes()) for file in tmp_path.rglob("*") if file.is_file()
     }

@@ -1,0 +1,176 @@
+"""``zmqraft data inspect`` and ``zmqraft data verify``."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import stat
+from pathlib import PurePath
+from typing import Any
+
+import click
+
+from zmqraft.cli.options import json_option
+from zmqraft.cli.output import Output, notice, to_json_value
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
+from zmqraft.storage.fs.token_file import REMEDY
+from zmqraft.storage.recovery.data_files import FileInfo, Kind, corruption_detail, data_files, detect_kind, inspect_file
+from zmqraft.storage.recovery.verification import FileReport, Finding, Severity
+from zmqraft.storage.recovery.verification import verify as verify_files
+
+#: The numeric columns of the file table, and the JSON field that each shows.
+_COLUMNS = {
+    "first": "firstIndex",
+    "last": "lastIndex",
+    "entries": "entries",
+    "data bytes": "dataSize",
+    "file bytes": "fileSize",
+}
+
+path_argument = click.argument("path", type=click.Path(exists=True), callback=lambda _, __, path: str(PurePath(path)))
+
+
+def _lock_holder(path: str) -> int | None:
+    """Return the PID of the process that has locked the data directory at or above ``path``, if any."""
+    absolute = PurePath(os.path.abspath(path))
+    for directory in (absolute, *absolute.parents):
+        with contextlib.suppress(OSError):
+            if (holder := OS_FILE_SYSTEM.lock_holder(str(directory))) is not None:
+                return holder
+    return None
+
+
+@click.command()
+@path_argument
+@json_option
+def inspect(path: str, as_json: bool) -> int:
+    """Show the term, vote, members, snapshot and log files.
+
+    PATH is a data directory, a log directory, or a single file in them. Reads only headers and tables; 'zmqraft data
+    verify' checks all data. Each file has a state:
+
+    \b
+    ok, closed  intact
+    open        being written, or left open by a crash
+    truncating  the peer was removing entries
+    torn        a crash interrupted a write
+    changed     modified by zmq-raft
+    unknown     has no checksums
+    DAMAGED     corrupt; the exit status is 1
+    """
+    kind = detect_kind(OS_FILE_SYSTEM, path)
+    files = [
+        _file_record(file.path, file.kind, inspect_file(OS_FILE_SYSTEM, file))
+        for file in data_files(OS_FILE_SYSTEM, path)
+    ]
+    log_files = [] if kind is Kind.INDEX else [record for record in files if record["kind"] == Kind.INDEX.value]
+    summaries = [{"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)}] if kind is Kind.DATA else []
+    if log_files:
+        summaries.append(_log_record(path if kind is Kind.LOG else f"{path}/log", log_files))
+    output = Output()
+    for record in (*summaries, *files):
+        if as_json:
+            output.json(record)
+        # A log can have many files, so the intact ones appear only in the table.
+        elif not (log_files and record["kind"] == Kind.INDEX.value) or "error" in record:
+            output.line(f"{record['path']}: {record['kind']}")
+            for name, value in record.items():
+                if name not in ("path", "kind"):
+                    output.line(f"  {name}: {json.dumps(value)}")
+    if log_files and not as_json:
+        output.line("")
+        rows = [
+            [
+                os.path.relpath(record["path"], path),
+                record["state"],
+                *(str(record.get(name, "-")) for name in _COLUMNS.values()),
+            ]
+            for record in files
+        ]
+        output.table(["file", "state", *_COLUMNS], rows, numbers_from=2)
+    return int(any("error" in record for record in files))
+
+
+def _file_record(path: str, kind: Kind, info: FileInfo) -> dict[str, Any]:
+    record = {"path": path, "kind": kind.value, **to_json_value(info.values)}
+    if info.error is not None:
+        record |= {"state": "DAMAGED", "error": corruption_detail(info.error), "errorOffset": info.error.offset}
+    elif not record["checksums"]:
+        record["state"] = "unknown"
+    elif record.get("tornAt") is not None:
+        record["state"] = "torn"
+    elif record.get("changedByOthers"):
+        record["state"] = "changed"
+    record.setdefault("state", "ok")
+    return record
+
+
+def _log_record(path: str, files: list[dict[str, Any]]) -> dict[str, Any]:
+    record = {"path": path, "kind": Kind.LOG.value, "files": len(files)}
+    if readable := [file for file in files if "firstIndex" in file]:
+        record |= {
+            "firstIndex": readable[0]["firstIndex"],
+            "lastIndex": readable[-1]["lastIndex"],
+            "dataSize": sum(file["dataSize"] for file in readable),
+            "checksums": all(file["checksums"] for file in readable),
+        }
+    return record
+
+
+@click.command()
+@path_argument
+@json_option
+def verify(path: str, as_json: bool) -> int:
+    """Verify the structure and checksums of all data.
+
+    PATH is a data directory, a log directory, or a single file in them. Also warns if the directory is world-readable.
+    Each file has a state:
+
+    \b
+    ok       all checksums match
+    unknown  well-formed, but written by zmq-raft without checksums
+    torn     has an unacknowledged partial write; the next start repairs it
+    bad      corrupt; the exit status is 1
+    """
+    if (holder := _lock_holder(path)) is not None:
+        notice(f"{path} is in use by process {holder}; writes in progress may not be verified")
+    reports = verify_files(path)
+    output = Output()
+    for report in reports:
+        if as_json:
+            output.json(_report_record(report))
+            continue
+        for finding in report.findings:
+            output.line(f"{report.path}: {finding.severity.value}: {_location(finding)}{finding.text}")
+        if not report.findings:
+            values = "".join(f", {name} {value}" for name, value in report.values.items())
+            output.line(f"{report.path}: ok: {report.kind.value}{values}")
+    corrupt = [report.path for report in reports if report.severity is Severity.BAD]
+    if corrupt:
+        notice(f"corrupt: {', '.join(corrupt)}; {REMEDY}")
+    if os.path.isdir(path) and os.stat(path).st_mode & stat.S_IROTH:
+        notice(f"{path} is world-readable; run: chmod go-rwx {path}")
+    return 1 if corrupt else 0
+
+
+def _report_record(report: FileReport) -> dict[str, Any]:
+    return {
+        "path": report.path,
+        "kind": report.kind.value,
+        "state": "ok" if report.severity is None else report.severity.value,
+        **report.values,
+        "findings": [
+            {"severity": each.severity.value, "offset": each.offset, "index": each.index, "text": each.text}
+            for each in report.findings
+        ],
+    }
+
+
+def _location(finding: Finding) -> str:
+    """Return a prefix such as ``"offset 8, entry 3: "``, without the parts that the text already mentions."""
+    parts = [f"offset {finding.offset}"] if finding.offset is not None else []
+    parts += [f"entry {finding.index}"] if finding.index is not None else []
+    missing = [part for part in parts if not re.search(rf"\b{part}\b", finding.text)]
+    return f"{', '.join(missing)}: " if missing else ""

@@ -1,0 +1,167 @@
+"""``zmqraft data compact``, ``recover`` and ``skip``: modify the data of a stopped peer.
+
+The server runtime is imported lazily, so that the read-only commands of the group start fast.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from zmqraft.cli.member.changes import describe_peers, parse_peers
+from zmqraft.cli.options import json_option, peer_options
+from zmqraft.cli.output import Output, configure_logging, notice
+from zmqraft.errors import ConfigurationError, RequestError
+from zmqraft.server.config.settings import DataSettings, Settings
+
+if TYPE_CHECKING:
+    from zmqraft.server.runtime.offline import RecoveryPlan
+
+
+@click.command()
+@click.option(
+    "-s",
+    "--state-machine",
+    metavar="CLASS",
+    help="State machine, as MODULE:CLASS or FILE.py:CLASS. Receives data.compact.state.options as keyword arguments.  "
+    "[default: data.compact.state.path]",
+)
+@click.option(
+    "--index",
+    type=click.IntRange(min=1),
+    metavar="INDEX",
+    help="Last entry to compact, at most the commit index shown by zmqraft status.",
+)
+@click.option("--force", is_flag=True, help="Also compact entries whose request IDs have not expired.")
+@click.option("--prune", is_flag=True, help="Delete the obsolete index files.")
+@peer_options
+def compact(settings: Settings, state_machine: str | None, index: int | None, force: bool, prune: bool) -> None:
+    """Compact the log of a stopped peer.
+
+    Restores the state machine from the last snapshot, applies the following entries, and writes a new snapshot. Prints
+    the index files that are now obsolete; only --prune deletes them.
+    """
+    from zmqraft.server.runtime.offline import compact_offline, load_state_machine
+
+    state = settings.data.compact.state
+    name = state_machine or state.path
+    if name is None:
+        raise ConfigurationError("no state machine: use --state-machine, or set data.compact.state.path")
+    result = compact_offline(
+        settings, lambda: load_state_machine(name, state.options), index=index, force=force, prune=prune
+    )
+    output = Output()
+    for file in result.removable_files:
+        output.line(file)
+    outcome = "wrote a snapshot" if result.is_new else "nothing to compact: there is a snapshot"
+    notice(f"{outcome} up to index {result.index}, term {result.term}, {result.size} bytes")
+    if result.removable_files:
+        outcome = "deleted index files" if prune else "index files that --prune would delete"
+        notice(f"{outcome}: {len(result.removable_files)}")
+
+
+@click.command()
+@click.option(
+    "--peers",
+    multiple=True,
+    metavar="PEERS",
+    help="The new members, as comma-separated HOST:PORT/ID. They must still have their data.  [default: only ID]",
+)
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@json_option
+@peer_options
+def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool) -> None:
+    """Make a stopped peer the only member, after quorum loss.
+
+    This is a last resort for when a majority of the members is permanently lost. Entries that only the lost peers had
+    are gone, even if they were acknowledged.
+
+    If several peers survive, choose the one whose log has the highest last term, then the longest log. Never restart
+    the others with their old data. Once running, this peer adds the configured peers that start with empty directories.
+
+    Also repairs a snapshot that rejects all request IDs because it was taken while the clocks were ahead.
+
+    Every file is backed up before it is changed, and the paths of the backups are printed.
+    """
+    from zmqraft.server.runtime.offline import recover_offline
+
+    recovery = recover_offline(settings, parse_peers(peers) if peers else None, lambda plan: _confirm(plan, yes))
+    if recovery is None:
+        raise RequestError("not confirmed, so nothing was changed; use --yes to skip the prompt")
+    output = Output()
+    if as_json:
+        copies = [{"path": path, "copy": copy} for path, copy in recovery.copies]
+        output.json({"index": recovery.index, "term": recovery.term, "changed": recovery.is_new, "copies": copies})
+    else:
+        for _, copy in recovery.copies:
+            output.line(copy)
+    if recovery.is_new:
+        notice(
+            f"entry {recovery.index} of term {recovery.term} has the new members. Start them with their data, and "
+            "all other peers without. Configured peers rejoin automatically, unless they were ever removed"
+        )
+    else:
+        notice("nothing to change: these are already the members")
+
+
+def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
+    """Print the risks, and prompt for confirmation."""
+    click.echo(_warning(plan), err=True)
+    if yes:
+        return True
+    if sys.stdin is None:
+        return False
+    try:
+        return click.confirm("Change the members?", err=True)
+    except click.Abort:
+        click.echo("", err=True)
+        return False
+
+
+def _warning(plan: RecoveryPlan) -> str:
+    old, before = plan.before.old, describe_peers(plan.before.peers)
+    lines = [
+        "This is a last resort. Use it only if a majority of the cluster is permanently lost.",
+        f"The members are {before}."
+        if old is None
+        else f"The members are changing from {describe_peers(old)} to {before}.",
+        f"The log of peer {plan.peer_id!r} ends with entry {plan.last_index} of term {plan.last_term}.",
+        " - Entries that only the other peers had are lost, even if they were acknowledged.",
+        f" - {f'Entries above {plan.committed}' if plan.committed else 'Some entries'} may never have been committed. "
+        "From now on, they count as committed."
+        if plan.committed < plan.last_index
+        else " - All entries in this log are known to be committed.",
+        " - Former members must never be restarted with their old data.",
+    ]
+    if plan.peer_id not in plan.before:
+        lines.append(f" - {plan.peer_id!r} is not a member, so its log may be far behind.")
+    if plan.future_snapshots:
+        lines.append(
+            " - The snapshot rejects request IDs up to a time in the future. That limit is reset to the present, so "
+            "check this host's clock. Old updates with later IDs could be applied twice if they are retried."
+        )
+    lines.append("The new members:")
+    return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.after.peers)])
+
+
+@click.command()
+@click.argument("data_dir", type=click.Path(exists=True))
+@click.argument("indexes", metavar="INDEX...", nargs=-1, required=True, type=click.IntRange(min=1))
+def skip(data_dir: str, indexes: tuple[int, ...]) -> None:
+    """Make the state machine of a stopped peer skip entries.
+
+    Use this if an entry crashes the state machine on every peer; the peers log its index. Stop all peers, run this for
+    each data directory, and restart them. A peer that does not skip the entry diverges from the others. So does a peer
+    that is added later and receives the entry from the log instead of a snapshot.
+
+    The state machine restarts from the last snapshot and receives an empty entry instead. The entry stays in the log,
+    visible to clients. To undo this before the restart, delete skipped.json in DATA_DIR.
+    """
+    from zmqraft.server.runtime.offline import skip_entries
+    from zmqraft.server.runtime.skipped_entries import describe_entry
+
+    configure_logging()
+    for entry in skip_entries(DataSettings(data_dir), indexes):
+        notice(f"{data_dir}: the state machine will skip {describe_entry(entry)}")

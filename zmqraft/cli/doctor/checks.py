@@ -1,0 +1,679 @@
+"""The checks of ``zmqraft doctor``, which turn the state of a cluster into findings.
+
+Checks do no I/O, so they all see the same point in time.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cached_property
+from typing import Any, Final
+
+from zmqraft.client import LogInfo
+from zmqraft.protocol.url import split_key, with_key
+from zmqraft.server.engine.peers.identities import Rejection
+from zmqraft.utils import PeerResponse
+
+_CLOCK_SKEW_MAX_S: Final = 5.0
+_CONTACT_AGE_MAX_S: Final = 3.0
+#: A sender of a wrong secret is reported for this long after its last message.
+_WRONG_SECRET_WINDOW_S: Final = 10.0
+#: The thresholds of the alerts in examples/alerts.yaml.
+_SYNC_SECONDS_MAX: Final = 0.1
+_LAG_MAX: Final = 10_000
+_DISK_FREE_MIN: Final = 10**9
+_LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
+#: A log of this many bytes should have been compacted.
+_LOG_SIZE_MAX: Final = 10**9
+#: Findings about peers that reject this client, but may be serving others.
+_AUTH_FAILURES: Final = ("keys needed", "no keys", "wrong key")
+#: The remedy for each ``failure`` in the status of a link between two members.
+_LINK_REMEDIES: Final = {
+    "unresolved": "Check DNS and /etc/hosts on the host of {source}.",
+    "refused": "Check that this is the address of {target}, that it listens there (router.bind), and the firewalls.",
+    "timed_out": "Check that this is the address of {target}, and the routes and firewalls from {source} to it.",
+    "no_socket": "Check the open file limit of {source}, and that its host supports this address family.",
+}
+_LINK_REMEDY: Final = "Check that this address leads from the host of {source} to {target}, and the logs of both."
+#: Matches the reason for a compaction that consumers block. Consumer names can occur in other reasons too.
+_WAITS_FOR_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A problem and its remedy."""
+
+    #: A stable identifier, for scripts.
+    kind: str
+    #: The IDs of the affected peers.
+    peers: tuple[str, ...]
+    message: str = field(compare=False)
+    remedy: str = field(compare=False)
+    blocks_writes: bool = False
+    #: If set, the finding is reported only if a second probe confirms it, with the same ``state``.
+    transient: bool = False
+    state: object = None
+
+
+@dataclass(frozen=True)
+class Peer:
+    """A peer and its response. ``failure`` explains a missing response, if the cause is known."""
+
+    id: str
+    url: str
+    response: PeerResponse
+    failure: Finding | None = None
+
+    @property
+    def status(self) -> Mapping[str, Any]:
+        """The status of the peer; empty if it has none."""
+        return self.response.status or {}
+
+
+def names(ids: Iterable[str]) -> str:
+    """Return "a", "a and b", or "a, b and c"."""
+    *most, last = sorted(ids)
+    return f"{', '.join(most)} and {last}" if most else last
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The state of a cluster at one point in time."""
+
+    #: All probed peers, including non-members.
+    peers: Sequence[Peer]
+    #: URLs by peer ID, according to the cluster and to the configuration file.
+    members: Mapping[str, str]
+    configured: Mapping[str, str]
+    #: None if no zmqraft peer responded.
+    id: str | None
+    #: The command-line option that selects the cluster, such as "-c cluster.yaml".
+    option: str
+
+    @cached_property
+    def reachable(self) -> list[Peer]:
+        """The responding peers of this cluster. zmq-raft peers match any cluster."""
+        return [peer for peer in self.peers if peer.response.config and peer.response.cluster_id in (None, self.id)]
+
+    @cached_property
+    def up(self) -> list[Peer]:
+        """The reachable members."""
+        return [peer for peer in self.reachable if peer.id in self.members]
+
+    @cached_property
+    def unadmitted(self) -> list[Peer]:
+        """The reachable members that started without data and may not vote yet."""
+        return [peer for peer in self.up if peer.status.get("admission")]
+
+    @cached_property
+    def zmqraft_peers(self) -> list[Peer]:
+        """The reachable peers that run zmqraft, not zmq-raft."""
+        return [peer for peer in self.reachable if peer.status]
+
+    @property
+    def quorum(self) -> int:
+        """The size of a majority."""
+        return len(self.members) // 2 + 1
+
+    @cached_property
+    def leader(self) -> tuple[Peer, LogInfo] | None:
+        """The leader with the highest term, and its log state."""
+        logs = [(peer, peer.response.log) for peer in self.up if peer.response.log is not None]
+        leaders = [(peer, log) for peer, log in logs if log.is_leader]
+        return max(leaders, key=lambda leader: leader[1].term, default=None)
+
+
+def run_checks(cluster: Cluster) -> list[Finding]:
+    """Return all findings, most important first."""
+    checks: list[Callable[[Cluster], Iterator[Finding]]] = [
+        _admission,
+        _leader,
+        _misrouted,
+        _multiple_leaders,
+        _unresponsive,
+        _other_cluster,
+        _quorum,
+        _duplicate_processes,
+        _links,
+        _lost_data,
+        _objects,
+        _disks,
+        _skipped,
+        _zmq_raft_consumers,
+        _settings,
+        _clocks,
+        _consumers,
+        _log_size,
+        _lag,
+        _elections,
+        _versions,
+        _exposed,
+        _wrong_secret_clients,
+        _non_members,
+    ]
+    findings = [finding for check in checks for finding in check(cluster)]
+    return sorted(findings, key=lambda finding: not finding.blocks_writes)
+
+
+# --- Availability ---
+
+
+def _quorum(cluster: Cluster) -> Iterator[Finding]:
+    if not cluster.reachable and any(
+        peer.failure is None or peer.failure.kind in _AUTH_FAILURES for peer in cluster.peers
+    ):
+        return  # The cluster may be healthy and only reject this client.
+    if cluster.unadmitted and cluster.leader is None:
+        return  # See `_admission`.
+    up, count = len(cluster.up) - len(cluster.unadmitted), len(cluster.members)
+    missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
+    if missing and up < cluster.quorum:
+        yield Finding(
+            "no quorum",
+            tuple(missing),
+            f"The cluster cannot accept writes: {up} of {count} members available, {cluster.quorum} required.",
+            f"Restart {names(missing)} with the existing data. As a last resort, see: zmqraft data recover --help",
+            blocks_writes=True,
+        )
+    elif missing and up == cluster.quorum:
+        yield Finding(
+            "quorum at risk",
+            tuple(missing),
+            f"The cluster cannot tolerate another failure: {up} of {count} members are available.",
+            f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory.",
+        )
+    elif count == 2:
+        yield Finding(
+            "two members",
+            (),
+            "A cluster of two members cannot tolerate any failure.",
+            f"Start a third peer, then run: zmqraft member add {cluster.option} HOST:PORT",
+        )
+
+
+def _admission(cluster: Cluster) -> Iterator[Finding]:
+    empty = [peer.id for peer in cluster.unadmitted]
+    logs = [
+        (peer.response.log.last_index, peer.id) for peer in cluster.up if peer.response.log and peer.id not in empty
+    ]
+    has_data = any(index for index, _ in logs)
+    if has_data and len(cluster.members) - len(empty) < cluster.quorum:
+        yield Finding(
+            "quorum without data",
+            tuple(empty),
+            f"No leader can be elected: the data of {names(empty)} is missing, and the others are not a quorum.",
+            f"If a disk is just unmounted, mount it and restart. Otherwise stop {max(logs)[1]}, make it the only "
+            "member (see zmqraft data recover --help), and restart it. Its empty peers then rejoin automatically.",
+            blocks_writes=True,
+            transient=True,
+        )
+        return
+    for peer in cluster.zmqraft_peers:
+        if (admission := peer.status["admission"]) is None:
+            continue
+        awaited = admission["waitingFor"]
+        if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
+            continue  # Members refuse an unknown key, so this peer's view is misleading. See `_non_members`.
+        down = set(awaited) - {each.id for each in cluster.reachable}
+        if not awaited:
+            remedy = "It can vote once it has caught up with a leader. Do not replace another peer until then."
+        elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
+            remedy = f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
+        elif not down:
+            remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
+        elif admission["state"] == "bootstrapping":
+            remedy = (
+                f"Start {names(down)}. Only if there is no data there either, run: zmqraft bootstrap {cluster.option}"
+            )
+        elif cluster.leader is not None:
+            remedy = (
+                f"Start {names(down)}, or remove it: zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
+            )
+        else:
+            remedy = f"Start {names(down)} with the existing data. As a last resort, see: zmqraft data recover --help"
+        stops = len(cluster.up) - len(empty) < cluster.quorum
+        yield Finding(
+            "not admitted", (peer.id,), f"{admission['message']}.", remedy, blocks_writes=stops, transient=True
+        )
+
+
+def _misrouted(cluster: Cluster) -> Iterator[Finding]:
+    reachable = {peer.id for peer in cluster.reachable}
+    for peer in cluster.zmqraft_peers:
+        for peer_id, rejection in peer.status["rejections"].items():
+            is_wrong_peer = rejection["reason"] == Rejection.WRONG_PEER
+            if is_wrong_peer or (rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in reachable):
+                yield Finding(
+                    "wrong address",
+                    (peer.id, peer_id),
+                    f"On the host of {peer.id}, the address of {peer_id} leads to "
+                    f"{rejection['by'] if is_wrong_peer else 'another cluster'}.",
+                    f"Correct the DNS record, the hosts file or the port forwarding for {peer_id}.",
+                    transient=True,
+                )
+
+
+def _leader(cluster: Cluster) -> Iterator[Finding]:
+    if cluster.leader is None and len(cluster.up) - len(cluster.unadmitted) >= cluster.quorum:
+        changes = [change for peer in cluster.zmqraft_peers for change in peer.status["leaders"]]
+        *_, reason = max(changes, key=lambda change: change[2], default=("reason unknown",))
+        yield Finding(
+            "no leader",
+            (),
+            f"The cluster cannot accept writes: a quorum is up, but there is no leader ({reason}).",
+            "Check that the hosts can reach each other, and that none is overloaded.",
+            blocks_writes=True,
+            transient=True,
+        )
+
+
+def _links(cluster: Cluster) -> Iterator[Finding]:
+    # A peer with a different URL in the file has probably moved, and the others still use its old address.
+    targets = [
+        peer
+        for peer in cluster.up
+        if cluster.configured.get(peer.id, cluster.members[peer.id]) == cluster.members[peer.id]
+    ]
+    broken = set()
+    for source in cluster.up:
+        for peer in targets:
+            link = source.status.get("links", {}).get(peer.id)
+            if link is not None and link["problem"] is not None:
+                broken.add((source.id, peer.id))
+                yield Finding(
+                    "broken link",
+                    (source.id, peer.id),
+                    f"{source.id} cannot reach {peer.id}, although both respond here: {link['problem']}.",
+                    _LINK_REMEDIES.get(link["failure"], _LINK_REMEDY).format(source=source.id, target=peer.id),
+                    transient=True,
+                )
+    if cluster.leader is None:
+        return
+    leader, _ = cluster.leader
+    for peer in targets:
+        follower = leader.status.get("followers", {}).get(peer.id)
+        is_leader = peer.response.log is not None and peer.response.log.is_leader
+        if (leader.id, peer.id) in broken:
+            continue
+        if (
+            follower is not None
+            and follower["contactSeconds"] > _CONTACT_AGE_MAX_S
+            and not is_leader
+            and peer.id not in leader.status["rejections"]
+        ):
+            yield Finding(
+                "partitioned",
+                (peer.id,),
+                f"The leader, {leader.id}, receives no responses from {peer.id}, although both respond here.",
+                f"Check the routes and firewalls from the host of {leader.id} to {split_key(peer.url)[0]}.",
+                transient=True,
+            )
+
+
+# --- Unresponsive peers and non-members ---
+
+
+def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
+    silent = [peer for peer in cluster.peers if peer.response.config is None and peer.id in cluster.members]
+    yield from (peer.failure for peer in silent if peer.failure is not None)
+    silent = [peer for peer in silent if peer.failure is None]
+    if silent and not cluster.reachable:
+        yield Finding(
+            "no response",
+            tuple(peer.id for peer in silent),
+            f"No response from {names(peer.id for peer in silent)}, although they accept connections.",
+            "Check the secret and their logs: peers log why they ignore a client. Otherwise, they are hung.",
+        )
+        return
+    for peer in silent:
+        reporters = [each.id for each in cluster.zmqraft_peers if peer.id in _wrong_secret_senders(each)]
+        if reporters:
+            yield Finding(
+                "wrong secret",
+                (peer.id,),
+                f"{peer.id} has a different secret than {names(reporters)}, so they ignore each other.",
+                f"Correct the secret in the configuration file of {peer.id}, and restart it.",
+            )
+        else:
+            yield Finding(
+                "unresponsive",
+                (peer.id,),
+                f"{peer.id} accepts connections but does not respond to requests.",
+                f"Check the logs and the disk of {peer.id}. If it is hung, restart it.",
+            )
+
+
+def _wrong_secret_senders(peer: Peer) -> list[str]:
+    """Return the IDs of the peers that recently sent a wrong secret to this one. "" stands for clients."""
+    return [name for name, seconds in peer.status["wrongSecrets"].items() if seconds < _WRONG_SECRET_WINDOW_S]
+
+
+def _other_cluster(cluster: Cluster) -> Iterator[Finding]:
+    last_index = max((peer.response.log.last_index for peer in cluster.reachable if peer.response.log), default=0)
+    for peer in cluster.peers:
+        if peer.response.config is None or peer in cluster.reachable:
+            continue
+        remedy = "Check its address. If it is correct, restart it with an empty data directory and this list of peers."
+        if peer.response.log is not None and peer.response.log.last_index > last_index:
+            # The others may have started a new cluster after losing their data.
+            remedy = (
+                f"Its log is longer: {peer.response.log.last_index} entries, not {last_index}. First determine which "
+                "cluster has the right data. Restart the peers of the other one with empty data directories."
+            )
+        message = f"{peer.id} belongs to another cluster."
+        yield Finding("other cluster", (peer.id,), message, remedy)
+
+
+def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
+    leaders = [peer.id for peer in cluster.reachable if peer.response.log is not None and peer.response.log.is_leader]
+    if len(leaders) > 1:
+        yield Finding(
+            "several leaders",
+            tuple(leaders),
+            f"{names(leaders)} are all leaders, so clients may use any of them. Former members may have restarted "
+            "after zmqraft data recover.",
+            "Stop the former members immediately, and delete their data. Writes that they accepted since are lost.",
+            transient=True,
+        )
+
+
+def _non_members(cluster: Cluster) -> Iterator[Finding]:
+    for peer in cluster.reachable:
+        leader_id = None if peer.response.log is None else peer.response.log.leader_id
+        # Former members can have their own leader.
+        if peer.id not in cluster.members and (leader_id is None or leader_id in cluster.members):
+            address = with_key(f"{split_key(peer.url)[0]}/{peer.id}", split_key(peer.url)[1])
+            command = f"zmqraft member add {cluster.option} '{address}'"
+            yield Finding(
+                "not a member",
+                (peer.id,),
+                f"{peer.id} is running, but is not a member of the cluster.",
+                f"It was removed, so stop it, or add it again: {command}"
+                if any(peer.id in each.status.get("removed", ()) for each in cluster.reachable)
+                else f"Add it to the members' configuration files and restart them, or run: {command}",
+                transient=True,
+            )
+    different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()}
+    if cluster.reachable and cluster.configured and different:
+        remedy = (
+            f"If the file is correct, run: zmqraft member update {cluster.option}. Otherwise fix it on every host."
+            if cluster.configured.keys() == cluster.members.keys()
+            else f"Update the file on every host with the output of: zmqraft member list {cluster.option}"
+        )
+        yield Finding(
+            "outdated file",
+            tuple(sorted(different)),
+            f"The configuration file and the cluster disagree about {names(different)}.",
+            remedy,
+            transient=True,
+        )
+
+
+def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
+    reporters: dict[str, list[str]] = defaultdict(list)
+    for peer in cluster.zmqraft_peers:
+        for copied in peer.status["copies"]:
+            reporters[copied].append(peer.id)
+    for copied, ids in reporters.items():
+        yield Finding(
+            "two processes",
+            (copied,),
+            f"Two processes run as {copied}, one on a copy of its data. Together, they can lose updates.",
+            f"Stop the copy immediately. Then restart {names(ids)}, one at a time, to clear this finding.",
+        )
+
+
+def _zmq_raft_consumers(cluster: Cluster) -> Iterator[Finding]:
+    if cluster.leader is None:
+        return
+    leader, log = cluster.leader
+    others = set(leader.status.get("unknownMembers", ())) - {peer.id for peer in cluster.zmqraft_peers}
+    if log.consumers and others:
+        yield Finding(
+            "consumers and zmq-raft",
+            tuple(sorted(others)),
+            f"If {names(others)} runs zmq-raft, it cannot start, because the cluster has the consumer "
+            f"{names(log.consumers)}.",
+            "Run zmqraft there. If it must be zmq-raft, first remove the consumers, and compact the logs.",
+        )
+
+
+# --- Configuration drift ---
+
+
+def _settings(cluster: Cluster) -> Iterator[Finding]:
+    for name in cluster.zmqraft_peers[0].status["settings"] if cluster.zmqraft_peers else ():
+        values = {peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers}
+        for ids, others in _outliers(values):
+            value, usual = values[ids[0]], values[others[0]]
+            yield Finding(
+                "different settings",
+                ids,
+                f"{name} is {value} on {names(ids)}, but {usual} on {names(others)}.",
+                f"Use the same value in all configuration files, and restart {names(ids)}.",
+            )
+    keys = {peer.id: peer.status["authorizedKeys"] for peer in cluster.zmqraft_peers}
+    for ids, others in _outliers(keys):
+        without = [peer_id for peer_id in (*ids, *others) if keys[peer_id] is None]
+        if without:
+            message = f"Encryption is disabled on {names(without)}, but enabled on other peers."
+            remedy = f"To enable it, set keys in the configuration file, and restart {names(without)}."
+        else:
+            message = f"{names((*ids, *others))} authorize different keys, so some clients can reach only some peers."
+            remedy = "Copy the correct authorized_keys to all peers. No restart is needed."
+        yield Finding("different keys", ids, message, remedy)
+
+
+def _versions(cluster: Cluster) -> Iterator[Finding]:
+    versions = {peer.id: peer.status["version"] for peer in cluster.zmqraft_peers}
+    newest = max(versions.values(), key=lambda version: [*map(int, re.findall(r"\d+", version))], default="")
+    old = [peer_id for peer_id, version in versions.items() if version != newest]
+    if old:
+        running = ", ".join(sorted({versions[peer_id] for peer_id in old}))
+        yield Finding(
+            "old version",
+            tuple(old),
+            f"zmqraft is outdated on {names(old)}: {running}. The newest version in the cluster is {newest}.",
+            f"Upgrade and restart {names(old)}, one at a time. Wait for each to catch up; see zmqraft status.",
+        )
+
+
+def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """For each minority value, yield the peers that have it and the peers that have the most common value."""
+    groups: dict[object, list[str]] = defaultdict(list)
+    for peer_id, value in values.items():
+        groups[value].append(peer_id)
+    usual = max(groups.values(), key=len, default=[])
+    for ids in groups.values():
+        if ids is not usual:
+            yield tuple(ids), tuple(usual)
+
+
+def _clocks(cluster: Cluster) -> Iterator[Finding]:
+    # The local clock counts toward the median.
+    ahead = sorted([0.0, *(peer.response.ahead_s for peer in cluster.zmqraft_peers)])
+    usual = ahead[len(ahead) // 2]
+    for peer in cluster.zmqraft_peers:
+        difference = peer.response.ahead_s - usual
+        if abs(difference) > _CLOCK_SKEW_MAX_S:
+            amount = timedelta(seconds=round(abs(difference)))
+            yield Finding(
+                "clock",
+                (peer.id,),
+                f"The clock of {peer.id} is wrong: it is {amount} {'ahead' if difference > 0 else 'behind'}.",
+                "Enable time synchronization (NTP) on its host; timedatectl shows the current state.",
+            )
+
+
+# --- Storage ---
+
+
+def _disks(cluster: Cluster) -> Iterator[Finding]:
+    short = [peer for peer in cluster.zmqraft_peers if peer.status["diskShortage"] is not None]
+    with_space = [peer for peer in cluster.up if peer not in short]
+    for peer in cluster.zmqraft_peers:
+        free, sync = peer.status["diskFree"], peer.status["recentSyncSeconds"]
+        if peer in short or (free is not None and free < _DISK_FREE_MIN):
+            yield Finding(
+                "disk full" if peer in short else "disk filling",
+                (peer.id,),
+                f"The disk of {peer.id} is nearly full: {peer.status['diskShortage']}."
+                if peer in short
+                else f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
+                "Free up disk space, enable snapshots (data.compact.afterEntries), or use a larger disk.",
+                blocks_writes=peer in short and len(with_space) < cluster.quorum <= len(cluster.up),
+            )
+        if sync is not None and sync > _SYNC_SECONDS_MAX:
+            yield Finding(
+                "slow disk",
+                (peer.id,),
+                f"The disk of {peer.id} is slow: a sync takes {sync:.2f} s, and updates wait for it.",
+                f"Check for other I/O on that disk, or move {peer.id} to a faster one.",
+            )
+
+
+def _lost_data(cluster: Cluster) -> Iterator[Finding]:
+    for peer_id, follower in (cluster.leader[0].status.get("followers", {}) if cluster.leader else {}).items():
+        if follower["hasLostData"]:
+            yield Finding(
+                "lost data",
+                (peer_id,),
+                f"{peer_id} has lost entries that it had acknowledged, so it no longer counts toward the quorum.",
+                f"Its disk may have been rolled back. Stop {peer_id}, delete its data directory, and restart it.",
+            )
+
+
+def _objects(cluster: Cluster) -> Iterator[Finding]:
+    for peer in cluster.zmqraft_peers:
+        failure = peer.status.get("objects", {}).get("failure")
+        if failure is not None:
+            yield Finding(
+                "objects unusable",
+                (peer.id,),
+                f"The replicated objects of {peer.id} cannot be used: {failure}",
+                f"Deploy the same, fixed application version on all peers, and restart {peer.id}.",
+            )
+    without = [peer.id for peer in cluster.zmqraft_peers if "objects" not in peer.status]
+    if 0 < len(without) < len(cluster.zmqraft_peers):
+        yield Finding(
+            "no objects",
+            tuple(without),
+            f"The other peers have replicated objects, but there are none on {names(without)}.",
+            f"Stop {names(without)}, and start the same application there as on the other peers.",
+        )
+
+
+def _skipped(cluster: Cluster) -> Iterator[Finding]:
+    skipped = {index for peer in cluster.zmqraft_peers for index in peer.status["skippedEntries"]}
+    for index in sorted(skipped):
+        # Peers that have compacted the entry will not apply it again.
+        not_skipping = [
+            peer.id
+            for peer in cluster.zmqraft_peers
+            if index not in peer.status["skippedEntries"] and peer.status["firstIndex"] <= index
+        ]
+        if not_skipping:
+            yield Finding(
+                "inconsistent skip",
+                tuple(not_skipping),
+                f"Some peers skip entry {index}, but not {names(not_skipping)}, so their states may diverge.",
+                f"Stop {names(not_skipping)}, run this there, and restart: zmqraft data skip DATA_DIR {index}",
+            )
+
+
+def _consumers(cluster: Cluster) -> Iterator[Finding]:
+    if cluster.leader is None:
+        return
+    _, log = cluster.leader
+    waiting = _WAITS_FOR_CONSUMERS.search(log.waits_for or "")
+    behind = {name: index for name, index in log.consumers.items() if waiting and index < int(waiting[1])}
+    if behind:
+        yield Finding(
+            "consumer behind",
+            (),
+            f"The logs cannot be compacted: the consumer {names(behind)} has read only {min(behind.values())} of "
+            f"{log.last_index} entries.",
+            f"Restart {names(behind)}. If a consumer is permanently gone, call client.forget_consumer(name).",
+            transient=True,
+            state=tuple(behind.items()),
+        )
+
+
+def _log_size(cluster: Cluster) -> Iterator[Finding]:
+    large = [peer for peer in cluster.zmqraft_peers if peer.status["logSize"] > _LOG_SIZE_MAX]
+    if large:
+        size = max(peer.status["logSize"] for peer in large)
+        reasons = [reason for peer in large if (reason := peer.status["compactionWaitsFor"])]
+        waiting = f" It cannot be compacted yet: {reasons[0]}." if reasons else ""
+        yield Finding(
+            "large log",
+            tuple(peer.id for peer in large),
+            f"The log has grown to {size / 1e9:.1f} GB, so restarts are slow.{waiting}",
+            "Enable snapshots: set data.compact.afterEntries, and restart the peers one at a time.",
+        )
+
+
+def _lag(cluster: Cluster) -> Iterator[Finding]:
+    if cluster.leader is None:
+        return
+    commit_index = cluster.leader[1].commit_index
+    for peer in cluster.up:
+        log = peer.response.log
+        if log is not None and commit_index - log.last_applied > _LAG_MAX:
+            yield Finding(
+                "behind",
+                (peer.id,),
+                f"{peer.id} is {commit_index - log.last_applied:,} entries behind, and is not catching up.",
+                f"Check the logs of {peer.id}, its disk, and its connection to the leader.",
+                transient=True,
+                state=log.last_applied,
+            )
+
+
+# --- Elections and security ---
+
+
+def _elections(cluster: Cluster) -> Iterator[Finding]:
+    since = time.time() - _LEADER_CHANGES_WINDOW_S
+    elections = [
+        [reason for leader_id, _, at, reason in peer.status["leaders"] if leader_id is not None and at > since]
+        for peer in cluster.zmqraft_peers
+    ]
+    reasons = max(elections, key=len, default=[])
+    if len(reasons) > _LEADER_CHANGES_MAX:
+        yield Finding(
+            "many elections",
+            (),
+            f"There were {len(reasons)} leader changes in the last ten minutes. Last reason: {reasons[-1]}.",
+            "Check for slow disks, overloaded hosts and packet loss, or raise electionTimeoutMin and "
+            "electionTimeoutMax on all peers.",
+        )
+
+
+def _exposed(cluster: Cluster) -> Iterator[Finding]:
+    for peer in cluster.zmqraft_peers:
+        for path, mode in peer.status["exposed"].items():
+            yield Finding(
+                "exposed files",
+                (peer.id,),
+                f"Other users on the host of {peer.id} have access to {path}.",
+                f"Run there: chmod {mode} {path}",
+            )
+
+
+def _wrong_secret_clients(cluster: Cluster) -> Iterator[Finding]:
+    senders = {(peer.id, name) for peer in cluster.zmqraft_peers for name in _wrong_secret_senders(peer)}
+    targets = [peer_id for peer_id, name in senders if not name]
+    # A peer with a wrong secret also connects as a client, and is reported by `_unresponsive`.
+    if targets and len(targets) == len(senders):
+        yield Finding(
+            "client with a wrong secret",
+            tuple(targets),
+            f"A client with a wrong secret is trying to reach {names(targets)}. Its requests are ignored.",
+            "Find the client whose requests time out, and correct its secret.",
+        )

@@ -1,0 +1,173 @@
+"""Collects the state of a cluster for ``zmqraft doctor``, and diagnoses peers that do not respond."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import socket
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from zmqraft.cli.doctor.checks import Cluster, Finding, Peer
+from zmqraft.cli.member.changes import Peers
+from zmqraft.cli.options import ClusterAddress
+from zmqraft.errors import ZmqRaftError
+from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, read_mechanism
+from zmqraft.protocol.outgoing import Problem
+from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.runtime.skipped_entries import SkippedEntries
+from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
+from zmqraft.utils import PeerResponse, query_peers
+
+#: The message and remedy for each way in which a connection can fail.
+_CONNECTION_FAILURES: Final = {
+    "not running": (
+        "{id} is not running, or is still starting: nothing is listening at {url}.",
+        "Start it with the same command as before. If it crashed, the last line of its log has the reason.",
+    ),
+    "unknown host": (
+        "The host name of {id} does not resolve: {url}.",
+        "Check the URL, and DNS on this host.",
+    ),
+    "unreachable": (
+        "The host of {id} is unreachable: {url} does not respond.",
+        "Check that the host is up, and that no firewall blocks the port.",
+    ),
+    "frozen": (
+        "{id} accepts connections at {url} but sends no handshake: it is frozen, or another service uses the port.",
+        "Check which process listens there. If it is {id}, it is suspended or its host is overloaded: restart it.",
+    ),
+    "connection closed": (
+        "{id} accepts connections at {url} and closes them without a response.",
+        "If {id} is behind a proxy or a forwarded port, check that it is running.",
+    ),
+    "other service": (
+        "Another service is listening at {url}, the URL of {id}.",
+        "Stop that service, and start {id}.",
+    ),
+    "no keys": (
+        "{id} does not use encryption, but this client does.",
+        "Set keys in the configuration file of {id}, and restart it.",
+    ),
+    "keys needed": (
+        "{id} accepts only encrypted connections, but no key was given.",
+        "Use --keys FILE, or set keys in the configuration file.",
+    ),
+}
+
+
+def probe_cluster(address: ClusterAddress) -> Cluster:
+    """Query the peers in the options or the configuration file, and all members that they report."""
+    option, configured = f"-u {shlex.quote(address.urls[0])}", address.configured_urls
+    if address.config is not None:
+        option = f"-c {shlex.quote(address.config[0])}"
+    found = _query(address.urls, address)
+    cluster_id, members = _members(response for _, response in found.values())
+    found |= _query([url for url in members.values() if url not in found], address)
+    ids = {url: peer_id for peer_id, url in (*configured.items(), *members.items())}
+    peers: dict[str, Peer] = {}
+    for url, (connection, response) in found.items():
+        peer_id = ids.get(url) or (response.status or {}).get("id", url)
+        # A peer can have several URLs: an old one in the file, and one that only works here.
+        if peer_id not in peers or peers[peer_id].response.config is None:
+            failure = _explain_silence(peer_id, url, connection, response, address)
+            peers[peer_id] = Peer(peer_id, url, response, failure)
+    members = members or configured or {peer.id: peer.url for peer in peers.values()}
+    # Members may keep their unencrypted URLs until all clients have keys.
+    plain = {peer.id: with_key(peer.plain, NO_KEY) for peer in address.configured_peers if peer.plain is not None}
+    configured = configured | dict(plain.items() & members.items())
+    return Cluster([*peers.values()], members, configured, cluster_id, option)
+
+
+def _query(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str, PeerResponse]]:
+    """Map each URL to the result of `_connect` and the peer's response."""
+    with ThreadPoolExecutor(len(urls) or 1) as executor:
+        connections = dict(zip(urls, executor.map(lambda url: _connect(url, address), urls), strict=True))
+    reached = [url for url, connection in connections.items() if connection not in _CONNECTION_FAILURES]
+    responses = query_peers(reached, timeout=address.timeout, with_status=True, **address.credentials)
+    return {url: (connection, responses.get(url, PeerResponse())) for url, connection in connections.items()}
+
+
+def _connect(url: str, address: ClusterAddress) -> str:
+    """Test the ZMTP handshake. Return "" on success, and otherwise a key of `_CONNECTION_FAILURES`."""
+    _, key = split_key(url)
+    try:
+        with socket.create_connection(host_and_port(url), address.timeout) as connection:
+            try:
+                mechanism = read_mechanism(connection)
+            except TimeoutError:
+                return "frozen"
+    except ConnectionRefusedError:
+        return "not running"
+    except socket.gaierror:
+        return "unknown host"
+    except OSError:
+        return "unreachable"
+    if mechanism is None:
+        return "connection closed"
+    if mechanism not in (PLAIN, ENCRYPTED):
+        return "other service"
+    if (mechanism == ENCRYPTED) == (address.keys is not None and key != NO_KEY):
+        return ""
+    return "keys needed" if address.keys is None else "no keys"
+
+
+def _members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
+    """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
+    # The (is leader, term, members) that each peer reports, by cluster ID.
+    clusters: dict[str | None, list[tuple[bool, int, Peers]]] = defaultdict(list)
+    lengths: dict[str | None, int] = defaultdict(int)
+    for response in responses:
+        if response.config is not None and response.log is not None:
+            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
+            lengths[response.cluster_id] = max(lengths[response.cluster_id], response.log.last_index)
+    # zmq-raft peers have no cluster ID, so they match any cluster.
+    unknown = clusters.pop(None, [])
+    # A peer that has started a new cluster must not outvote the only one with data.
+    cluster_id, views = max(
+        clusters.items(), key=lambda cluster: (len(cluster[1]), lengths[cluster[0]]), default=(None, [])
+    )
+    *_, members = max([*views, *unknown], default=((),))
+    return cluster_id, dict(members)
+
+
+def _explain_silence(
+    peer_id: str, url: str, connection: str, response: PeerResponse, address: ClusterAddress
+) -> Finding | None:
+    """Return why a peer does not respond, if known."""
+    if connection in _CONNECTION_FAILURES:
+        if connection == "not running" and (reason := _explain_stop(peer_id, address)) is not None:
+            return reason
+        message, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in _CONNECTION_FAILURES[connection])
+        return Finding(connection, (peer_id,), message, remedy)
+    if isinstance(response.problem, Problem) and response.problem.failure.is_about_keys:
+        message, _, remedy = response.problem.partition(": ")
+        return Finding("wrong key", (peer_id,), f"{peer_id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
+    return None
+
+
+def _explain_stop(peer_id: str, address: ClusterAddress) -> Finding | None:
+    """Return why a peer has stopped, if its data directory is on this host and shows the cause."""
+    if address.config is None:
+        return None
+    path, namespace = address.config
+    with contextlib.suppress(ZmqRaftError, OSError):
+        directory = load_settings(path, namespace=namespace, id=peer_id).data.directory
+        skipped = SkippedEntries.load(directory)
+        first, last = skipped.suspects
+        if first < last:
+            message = f"{peer_id} has stopped because its state machine fails on one of the entries {first} to {last}."
+            return Finding("failed entry", (peer_id,), message, f"Restart {peer_id} to identify the entry.")
+        if first and first not in skipped.terms:
+            message = f"{peer_id} has stopped because its state machine fails on entry {first}."
+            remedy = "Fix the state machine, or stop all peers and run this for each: zmqraft data skip"
+            return Finding("failed entry", (peer_id,), message, f"{remedy} {shlex.quote(str(directory))} {first}")
+        if (shortage := DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()) is not None:
+            message = f"{peer_id} is not running, and its disk is nearly full: {shortage}."
+            return Finding(
+                "disk full", (peer_id,), message, "Free up disk space. zmqraft run then resumes automatically."
+            )
+    return None

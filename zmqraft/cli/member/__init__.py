@@ -1,0 +1,258 @@
+"""``zmqraft member``: list and change the members of a cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+
+from zmqraft.cli.member.changes import LEADS_OTHER_CLUSTER, MemberChange, Peers, edit_members, set_members
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
+from zmqraft.cli.output import Output, notice
+from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
+from zmqraft.client.session.requests import IdleTimeout
+from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
+from zmqraft.protocol.url import split_key
+from zmqraft.server.config.settings import PeerAddress
+from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
+
+_POLL_INTERVAL_S = 0.05
+#: A new member that is more entries behind than this counts as unavailable.
+_LAG_MAX = 10_000
+#: Timeout of the first probe. Peers that miss it are probed again only if their response matters.
+_PROBE_TIMEOUT_S = IdleTimeout(1.0)
+
+
+@click.group(cls=OrderedGroup)
+def member() -> None:
+    """List and change the members of a cluster.
+
+    A change is refused if it would leave the cluster without an available quorum. Commands return once the change is
+    committed and the new members have a leader.
+    """
+
+
+@member.command("list")
+@json_option
+@cluster_options
+def list_members(cluster: ClusterAddress, as_json: bool) -> None:
+    """List the members."""
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        current = client.request_config()
+    _print_members(as_json, current)
+    _check_config_file(cluster, current.peers)
+
+
+def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    dry_run = click.option("-n", "--dry-run", is_flag=True, help="Validate and show the change without applying it.")
+    force = click.option("--force", is_flag=True, help="Skip the quorum check.")
+    return dry_run(force(json_option(cluster_options(command))))
+
+
+@member.command()
+@click.argument("peers", metavar="PEER...", nargs=-1, required=True)
+@_change_options
+def add(cluster: ClusterAddress, peers: tuple[str, ...], **options: bool) -> None:
+    """Add members.
+
+    PEER is [tcp://]HOST:PORT[/ID][?key=KEY]. Start the new peer first, with the current members in its configuration
+    file. It prints the value to pass here.
+    """
+    _change(cluster, lambda members: edit_members(members, add=peers), **options)
+
+
+@member.command()
+@click.argument("ids", metavar="ID...", nargs=-1, required=True)
+@_change_options
+def remove(cluster: ClusterAddress, ids: tuple[str, ...], **options: bool) -> None:
+    """Remove members, by ID or URL."""
+    _change(cluster, lambda members: edit_members(members, remove=ids), **options)
+
+
+@member.command()
+@click.argument("old", metavar="ID")
+@click.argument("new", metavar="PEER")
+@_change_options
+def replace(cluster: ClusterAddress, old: str, new: str, **options: bool) -> None:
+    """Remove one member and add another in a single change.
+
+    PEER is [tcp://]HOST:PORT[/ID][?key=KEY].
+    """
+    _change(cluster, lambda members: edit_members(members, add=[new], remove=[old]), **options)
+
+
+@member.command("set")
+@click.argument("peers", metavar="PEER...", nargs=-1, required=True)
+@_change_options
+def set_all(cluster: ClusterAddress, peers: tuple[str, ...], **options: bool) -> None:
+    """Set the complete member list.
+
+    PEER is [tcp://]HOST:PORT[/ID][?key=KEY]. Members that are not listed are removed.
+    """
+    _change(cluster, lambda members: set_members(members, peers), **options)
+
+
+@member.command()
+@_change_options
+def update(cluster: ClusterAddress, **options: bool) -> None:
+    """Apply the addresses and keys in the configuration file.
+
+    Use this after moving a member or replacing its key. Addresses can change only in an encrypted cluster.
+    """
+    if not (urls := cluster.configured_urls):
+        raise click.UsageError("a configuration file is required; pass one with -c")
+    _change(cluster, lambda members: tuple((each, urls.get(each, url)) for each, url in members), **options)
+
+
+def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bool, force: bool, as_json: bool) -> None:
+    """Validate, apply and report the change that ``edit`` makes to the current members."""
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        current = client.request_config()
+        change = _resolve_ids(MemberChange(current.peers, edit(current.peers)), cluster)
+        if dry_run or not force:
+            problems = _probe(change, client.request_log_info(), cluster)
+            if not force and (error := change.availability_error(problems)):
+                raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
+            if dry_run:
+                _print_plan(as_json, current.leader_id, change, problems)
+                return
+        index = _commit(client, change, cluster.timeout)
+    # A member with a new key is unreachable until it restarts.
+    moved = ClusterInfo(False, current.leader_id, change.after) if change.moved else None
+    result = moved or _wait_for_leader(change.after, index, cluster)
+    _print_members(as_json, result, added=change.added, removed=change.removed, index=index)
+    notice(f"{change.describe()} (log index {index})")
+    _check_config_file(cluster, change.after)
+
+
+def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
+    """Fill in or verify the IDs of new members. Under a wrong ID, a member would replicate the log but never vote."""
+    unnamed = [url for peer_id, url in change.added if peer_id == split_key(url)[0]]
+    timeout = cluster.timeout if unnamed else min(_PROBE_TIMEOUT_S, cluster.timeout)
+    responses = query_peers([url for _, url in change.added], timeout=timeout, with_status=True, **cluster.credentials)
+    ids = {}
+    for peer_id, url in change.added:
+        address, response = split_key(url)[0], responses[url]
+        # zmq-raft peers report no status. Their ID defaults to their URL.
+        ids[url] = (response.status or {"id": peer_id})["id"]
+        if url in unnamed and response.config is None:
+            raise ConfigurationError(f"{address}: {response.error}; start the new peer first, or add /ID to its URL")
+        if url not in unnamed and ids[url] != peer_id:
+            raise ConfigurationError(f"the peer at {address} is {ids[url]!r}, not {peer_id!r}")
+    return MemberChange(change.before, tuple((ids.get(url, peer_id), url) for peer_id, url in change.after))
+
+
+def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -> dict[str, str]:
+    """Map the ID of each old and new member to why it cannot vote or acknowledge entries now, or to "" if it can."""
+    peers = dict((*change.before, *change.after))
+    responses: dict[str, PeerResponse] = {}
+
+    def query(ids: list[str], timeout: float) -> dict[str, str]:
+        responses.update(query_peers([peers[each] for each in ids], timeout=timeout, **cluster.credentials))
+        return {each: _problem(responses[url], (each, url) in change.added, leader_log) for each, url in peers.items()}
+
+    problems = query([*peers], min(_PROBE_TIMEOUT_S, cluster.timeout))
+    silent = [peer_id for peer_id, problem in problems.items() if problem == NO_RESPONSE]
+    matters = any(peer_id in silent for peer_id, _ in change.added) or change.availability_error(problems)
+    if silent and matters and cluster.timeout > _PROBE_TIMEOUT_S:
+        return query(silent, cluster.timeout - _PROBE_TIMEOUT_S)
+    return problems
+
+
+def _problem(response: PeerResponse, is_new: bool, leader_log: LogInfo) -> str:
+    if response.config is None or response.log is None or not is_new:
+        return response.error
+    if response.config.is_leader:
+        return LEADS_OTHER_CLUSTER
+    lag = leader_log.last_index - response.log.last_index
+    if response.log.last_index < leader_log.first_index - 1:
+        return f"needs a snapshot first, {lag} entries behind"
+    return f"{lag} entries behind" if lag > _LAG_MAX else ""
+
+
+def _commit(client: ZmqRaftClient, change: MemberChange, timeout: float) -> int:
+    """Apply the change, and return the index of its first entry."""
+    # During joint consensus, the leader reports the union of both configurations, which is no basis for a change.
+    if set(client.request_config().peers) != set(change.before):
+        raise RequestError("nothing was changed: the members changed concurrently; check them and retry")
+    try:
+        return client.request_config_update(None, change.after)
+    except RequestTimeoutError as error:
+        raise RequestError(
+            f"the change was not acknowledged within {timeout:g} s, so its outcome is unknown; see zmqraft member list"
+        ) from error
+
+
+def _wait_for_leader(members: Peers, index: int, cluster: ClusterAddress) -> ClusterInfo:
+    """Wait for a leader that has applied ``index``, and return its configuration, which may be newer than ``members``.
+
+    A timeout is not an error, because the change itself has been committed.
+    """
+    deadline = time.monotonic() + cluster.timeout
+    with ZmqRaftClient(members, **cluster.credentials) as client:
+        while (remaining := deadline - time.monotonic()) > 0:
+            try:
+                info = client.request_config(timeout=remaining)
+                # A leader that was removed is about to step down.
+                is_member = info.leader_id in dict(info.peers)
+                if is_member and client.request_log_info(timeout=remaining).last_applied >= index:
+                    return info
+            except RequestTimeoutError:
+                break
+            time.sleep(_POLL_INTERVAL_S)
+    notice(f"no leader was found among the new members within {cluster.timeout:g} s; see zmqraft status")
+    return ClusterInfo(False, None, members)
+
+
+def _print_members(as_json: bool, info: ClusterInfo, **fields: Any) -> None:
+    if as_json:
+        Output().json({"leaderId": info.leader_id, "peers": info.peers, **fields})
+        return
+    rows = []
+    for peer_id, url in info.peers:
+        address, key = split_key(url)
+        rows.append((peer_id, address, "leader" if peer_id == info.leader_id else "member", *([key] if key else [])))
+    Output().table(("id", "url", "role", "key")[: max(map(len, rows), default=3)], rows)
+
+
+def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, problems: Mapping[str, str]) -> None:
+    if as_json:
+        problems = {peer_id: problem for peer_id, problem in problems.items() if problem}
+        after = ClusterInfo(False, leader_id, change.after)
+        _print_members(as_json, after, added=change.added, removed=change.removed, problems=problems, dryRun=True)
+    else:
+        rows = []
+        for peer_id, url in dict((*change.before, *change.after)).items():
+            role = "leader" if peer_id == leader_id else "new member" if (peer_id, url) in change.added else "member"
+            role += ", removed" if (peer_id, url) in change.removed else ""
+            rows.append((peer_id, split_key(url)[0], role, problems[peer_id] or "available"))
+        Output().table(("id", "url", "role", "state"), rows)
+    notice("dry run: nothing was changed")
+
+
+def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
+    """Explain how to reconcile the configuration file with the members, if they differ."""
+    if cluster.config is None:
+        return
+    path, configured = cluster.config[0], {peer.id: peer for peer in cluster.configured_peers}
+    if configured.keys() != dict(members).keys():
+        lines = [f"{path} lists different members. Update it on every host:", "  peers:"]
+        for peer_id, url in members:
+            fields = dataclasses.asdict(configured.get(peer_id, PeerAddress(peer_id, url)))
+            # A JSON object is valid YAML.
+            lines.append(f"    - {json.dumps({name: value for name, value in fields.items() if value is not None})}")
+        notice("\n".join(lines))
+    # While encryption is being enabled, members still use the addresses that the file lists as ``plain``.
+    elif moved := [
+        peer_id
+        for peer_id, url in members
+        if url != configured[peer_id].url and split_key(url)[0] != configured[peer_id].plain
+    ]:
+        notice(
+            f"{path} has a different address or key for {', '.join(moved)}. If the file is correct, run: "
+            f"zmqraft member update -c {path}. Otherwise fix the file on every host"
+        )

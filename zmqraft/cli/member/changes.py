@@ -1,0 +1,159 @@
+"""Parsing and validation of membership changes, without I/O.
+
+Changes that the leader would refuse, and obvious mistakes, are rejected early, with a message that names the peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from urllib.parse import unquote
+
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.url import parse_url, split_key
+from zmqraft.server.config.settings import PeerAddress
+
+#: (ID, URL) pairs.
+Peers = tuple[tuple[str, str], ...]
+
+#: The problem of a new peer that is a leader already.
+LEADS_OTHER_CLUSTER = "leads another cluster"
+
+
+@dataclass(frozen=True)
+class MemberChange:
+    """The members before and after a change. Raises ConfigurationError if the leader would refuse the change."""
+
+    before: Peers
+    after: Peers
+
+    def __post_init__(self) -> None:
+        if not self.after:
+            raise ConfigurationError("a cluster needs at least one member")
+        urls = dict(self.before)
+        ids = {split_key(url)[0]: peer_id for peer_id, url in self.before}
+        for peer_id, url in self.after:
+            address, key = split_key(url)
+            if urls.get(peer_id, url) != url and not key:
+                raise ConfigurationError(
+                    f"the URL of {peer_id!r} is {urls[peer_id]} and cannot change; add {url} under a new ID"
+                )
+            if ids.get(address, peer_id) != peer_id:
+                raise ConfigurationError(
+                    f"{address} is the URL of member {ids[address]!r}; remove that member first, in a separate change"
+                )
+        if len(dict(self.after)) < len(self.after):
+            raise ConfigurationError(f"two peers have the same ID: {describe_peers(self.after)}")
+        if set(self.before) == set(self.after):
+            raise ConfigurationError("nothing to change: these are already the members")
+
+    @property
+    def added(self) -> Peers:
+        """The new members."""
+        return tuple(peer for peer in self.after if peer[0] not in dict(self.before))
+
+    @property
+    def removed(self) -> Peers:
+        """The former members."""
+        return tuple(peer for peer in self.before if peer[0] not in dict(self.after))
+
+    @property
+    def moved(self) -> Peers:
+        """The members whose address or key changes."""
+        return tuple(peer for peer in self.after if peer not in self.before and peer not in self.added)
+
+    def describe(self) -> str:
+        """Return a summary such as "added d; removed a"."""
+        parts = [("added", self.added), ("removed", self.removed), ("changed the address of", self.moved)]
+        return "; ".join(f"{action} {describe_peers(peers)}" for action, peers in parts if peers)
+
+    def availability_error(self, problems: Mapping[str, str]) -> str:
+        """Return why the change is unsafe now, or "". ``problems`` maps each ID to why it is unavailable, or to ""."""
+        for peer_id, url in self.added:
+            if problems[peer_id] == LEADS_OTHER_CLUSTER:
+                return (
+                    f"{peer_id!r} at {url} {LEADS_OTHER_CLUSTER}; restart it with an empty data directory and the "
+                    "current members as its peers"
+                )
+        if error := quorum_error([*dict(self.after)], problems):
+            return f"after the change, {error}"
+        return quorum_error([*dict(self.before)], problems)
+
+
+def quorum_error(ids: Sequence[str], problems: Mapping[str, str]) -> str:
+    """Return a message if no quorum of these members is available, or ""."""
+    unavailable = [f"{peer_id} ({problems[peer_id]})" for peer_id in ids if problems[peer_id]]
+    quorum, available = len(ids) // 2 + 1, len(ids) - len(unavailable)
+    if available >= quorum:
+        return ""
+    return f"{available} of {len(ids)} members available, {quorum} required; unavailable: {', '.join(unavailable)}"
+
+
+def describe_peers(peers: Peers) -> str:
+    """Return the comma-separated IDs."""
+    return ", ".join(peer_id for peer_id, _ in peers)
+
+
+def parse_peers(texts: Sequence[str]) -> Peers:
+    """Parse comma-separated lists of peers, each written as ``tcp://host:port/id?key=...``.
+
+    Special characters in an ID are percent-encoded, such as ``%2C`` for a comma. The ID defaults to the URL, as in
+    configuration files. Raises ConfigurationError if a peer is invalid, or if an ID or URL occurs twice.
+    """
+    peers = []
+    for url, peer_id in map(_parse_peer, _items(texts)):
+        peer = PeerAddress(split_key(url)[0] if peer_id is None else peer_id, url)
+        peers.append((peer.id, peer.url))
+    for position, field in enumerate(("ID", "URL")):
+        values = [split_key(each[position])[0] for each in peers]
+        for value in values:
+            if values.count(value) > 1:
+                raise ConfigurationError(f"duplicate {field} {value!r}")
+    return tuple(peers)
+
+
+def _items(texts: Sequence[str]) -> list[str]:
+    return [item.strip() for text in texts for item in text.split(",")]
+
+
+def _parse_peer(text: str) -> tuple[str, str | None]:
+    """Return the URL and, if present, the ID of ``tcp://host:port/id?key=...``."""
+    address, mark, key = text.partition("?")
+    scheme, separator, rest = address.rpartition("://")
+    host, _, peer_id = rest.partition("/")
+    try:
+        return parse_url(scheme + separator + host + mark + key), unquote(peer_id, errors="strict") or None
+    except ConfigurationError as error:
+        raise ConfigurationError(f"invalid peer {text!r}, expected tcp://host:port/id ({error})") from None
+    except UnicodeDecodeError:
+        raise ConfigurationError(f"invalid peer {text!r}: the ID is not UTF-8") from None
+
+
+def edit_members(members: Peers, add: Sequence[str] = (), remove: Sequence[str] = ()) -> Peers:
+    """Return the members with peers added and removed. ``remove`` accepts IDs and URLs."""
+    removed = {_find_member(members, text) for text in _items(remove)}
+    added = parse_peers(add)
+    for peer in added:
+        if peer in members:
+            raise ConfigurationError(f"{peer[0]!r} is already a member")
+    return (*(peer for peer in members if peer not in removed), *added)
+
+
+def set_members(members: Peers, texts: Sequence[str]) -> Peers:
+    """Parse a complete member list. Current members keep their IDs if only their URLs are given."""
+    ids = {split_key(url)[0]: peer_id for peer_id, url in members}
+    return tuple((ids.get(peer_id, peer_id), url) for peer_id, url in parse_peers(texts))
+
+
+def _find_member(members: Peers, text: str) -> tuple[str, str]:
+    for peer in members:
+        if peer[0] == text:
+            return peer
+    try:
+        url, peer_id = _parse_peer(text)
+    except ConfigurationError:
+        url, peer_id = "", None
+    for peer in members:
+        if split_key(peer[1])[0] == split_key(url)[0] and peer_id in (None, peer[0]):
+            return peer
+    raise ConfigurationError(f"{text!r} is not a member; the members are {describe_peers(members)}")

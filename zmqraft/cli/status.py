@@ -1,0 +1,97 @@
+"""``zmqraft status``: show the role and log indexes of every peer."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import click
+
+from zmqraft.cli.member.changes import quorum_error
+from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
+from zmqraft.cli.output import Output, notice
+from zmqraft.protocol.url import host_and_port, split_key
+from zmqraft.server.config.validation import camel_case
+from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
+
+_CONNECT_TIMEOUT_S = 2.0
+_COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot")
+
+
+@click.command()
+@json_option
+@cluster_options
+def status(cluster: ClusterAddress, as_json: bool) -> int:
+    """Show the role and log indexes of every peer.
+
+    Also reports consumer lag, and what blocks log compaction. Exits with 1 if a peer does not respond.
+    """
+    responses = _query(cluster.urls, cluster)
+    members = _member_ids(responses.values())
+    responses |= _query([url for url in members if url not in responses], cluster)
+    # The file may still list peers that were removed and stopped.
+    removed = set(cluster.configured_urls.values()) - set(members) if members else set()
+    responses = {url: each for url, each in responses.items() if each.log is not None or url not in removed}
+    # While encryption is being enabled, members have URLs that are not in the cluster configuration yet.
+    ids = {peer.url: peer.id for peer in cluster.configured_peers} | members
+    # A peer that has moved is shown at its old address only until the new one responds.
+    urls = {ids.get(url, url): url for url in sorted(responses, key=lambda url: responses[url].log is not None)}
+    peers = sorted((ids.get(url, "?"), url, responses[url]) for url in urls.values())
+    output = Output()
+    if as_json:
+        for peer_id, url, response in peers:
+            output.json({"id": peer_id, "url": url, **_record(response)})
+    else:
+        rows = [(peer_id, split_key(url)[0], *_cells(response)) for peer_id, url, response in peers]
+        output.table(_COLUMNS, rows, _COLUMNS.index("term"))
+        for peer_id, _, response in peers:
+            if (log := response.log) is None:
+                continue
+            if log.waits_for:
+                notice(f"{peer_id} cannot compact its log yet: {log.waits_for}")
+            for name, index in log.consumers.items() if log.is_leader else ():
+                notice(f"consumer {name} has read up to entry {index}, {log.last_applied - index} entries behind")
+        errors = {peer_id: response.error for peer_id, _, response in peers}
+        if members and (error := quorum_error([*members.values()], errors)):
+            notice(f"the cluster cannot accept writes: {error}")
+    return 0 if all(response.log for _, _, response in peers) else 1
+
+
+def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerResponse]:
+    """Query peers, without waiting for those that are down."""
+
+    def is_listening(url: str) -> bool:
+        try:
+            # The kernel accepts the connection even if the peer is busy.
+            socket.create_connection(host_and_port(url), _CONNECT_TIMEOUT_S).close()
+        except OSError:
+            return False
+        return True
+
+    with ThreadPoolExecutor(len(urls) or 1) as executor:
+        listening = [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]
+    responses = query_peers(listening, timeout=cluster.timeout, **cluster.credentials)
+    return {url: responses.get(url, PeerResponse(error=NO_RESPONSE)) for url in urls}
+
+
+def _member_ids(responses: Iterable[PeerResponse]) -> dict[str, str]:
+    """Map URLs to peer IDs. If the peers disagree, the leader wins, then the peer with the highest term."""
+    views = [(each.log.is_leader, each.log.term, each.config.peers) for each in responses if each.log and each.config]
+    return {url: peer_id for _, _, peers in sorted(views) for peer_id, url in peers}
+
+
+def _cells(response: PeerResponse) -> tuple[str, ...]:
+    if (log := response.log) is None:
+        return (response.error,)
+    numbers = (log.term, log.first_index, log.last_applied, log.commit_index, log.last_index, log.snapshot_size)
+    return ("leader" if log.is_leader else "follower", *map(str, numbers))
+
+
+def _record(response: PeerResponse) -> dict[str, Any]:
+    if response.log is None or response.config is None:
+        return {"error": response.error}
+    values = {camel_case(name): value for name, value in dataclasses.asdict(response.log).items()}
+    return {**values, "peers": response.config.peers}
