@@ -1,8 +1,8 @@
 # cython: language_level=3
-"""What happens in short turns (docs/design.md, "Follow one update"). The compiled twin of _short_turns.py.
+"""Compiled shortcuts for the common messages (docs/design.md, "Follow one update").
 
-Each function does the same as the general code of the engine, with fewer steps, and leaves everything unusual to it.
-Import either twin through `zmqraft.server.engine.fast_path`.
+Each function is equivalent to the engine's general code, takes fewer steps, and defers every unusual case to it. The
+pure-Python fallback is _fast_path.py. Import these functions from `zmqraft.server.engine.fast_path`.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -21,7 +21,7 @@ cdef bytes PACKED_APPEND = constants.PACKED_APPEND
 
 
 cdef int64_t _uint(bytes frame) noexcept:
-    """Return the integer in a frame, or -1 if there is none."""
+    """Return the integer in a frame, or -1 if it is invalid."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(frame)
     cdef uint64_t value
     if not 1 <= size <= 8:
@@ -31,10 +31,10 @@ cdef int64_t _uint(bytes frame) noexcept:
 
 
 def take_append(raft, requests, frames, EntryBatch entries, double now):
-    """Handle the next entries, or a heartbeat, of the leader that a follower already follows.
+    """Handle a heartbeat or the next entries from the leader that this peer already follows.
 
-    Return the reply, or None if the message is anything else; then nothing has changed. ``requests`` is a InboundRpcs.
-    Only the compiled twin takes any.
+    Returns the reply, or None, without side effects, for any other message. ``requests`` is the `InboundRpcs`. The
+    pure-Python fallback always returns None.
     """
     cdef tuple known
     cdef list reply
@@ -47,7 +47,7 @@ def take_append(raft, requests, frames, EntryBatch entries, double now):
     identity, message_id, type, secret, term_frame = frames[0], frames[1], frames[2], frames[3], frames[5]
     if (type != b"+" or count != 9) if entries is not None else (type != (b"+" if count == 9 else PACKED_APPEND)):
         return None
-    # The same connection, leader and term as in the last request, which was checked. Only its id must be another.
+    # Same connection, leader and term as the previous request, which was validated, but a new message id.
     if not (
         identity == known[0]
         and message_id != known[1]
@@ -82,10 +82,10 @@ def take_append(raft, requests, frames, EntryBatch entries, double now):
 
 
 def take_reply(raft, dict peers, peer_id, list frames, double now):
-    """Handle a plain acknowledgment of one of our own followers. ``peers`` are the RemotePeers by id.
+    """Handle a successful append response from a zmqraft follower. ``peers`` maps ids to `RemotePeer` objects.
 
-    Return the result of `Raft.step_append_reply`, or None if the message is anything else; then nothing has changed.
-    Only the compiled twin takes any.
+    Returns the result of `Raft.step_append_reply`, or None, without side effects, for any other message. The
+    pure-Python fallback always returns None.
     """
     cdef Py_ssize_t count = 1
     cdef int64_t commit_index, last_index
@@ -122,7 +122,7 @@ def take_reply(raft, dict peers, peer_id, list frames, double now):
 
 
 def has_to_send(raft, dict peers, double now, bint entries_only):
-    """Return whether a leader may have to send anything to its followers now."""
+    """Return whether a leader may have messages for its followers now."""
     cdef int64_t last = raft.log.last_index, next
     cdef Py_ssize_t count
     for peer in peers.values():
@@ -152,9 +152,9 @@ def has_to_send(raft, dict peers, double now, bint entries_only):
 
 
 def deadline_of(raft, dict peers, double now):
-    """Return when to call `Raft.tick` and `Raft.message_to` again, or repeat a request, if no message arrives before.
+    """Return when `Raft.tick`, `Raft.message_to` or a retransmission is next due, if no message arrives first.
 
-    ``peers`` are the RemotePeers by id.
+    ``peers`` maps ids to `RemotePeer` objects.
     """
     cdef str role = raft.role._value_
     cdef double deadline, other

@@ -1,4 +1,4 @@
-"""Replay the transcripts in this directory and compare their output literally.
+"""Replay the transcripts and compare their output verbatim.
 
 After an intended change, run ``pytest tests/simulation --rewrite`` and check the result with ``git diff``.
 """
@@ -15,7 +15,7 @@ TRANSCRIPTS = Path(__file__).parent / "transcripts"
 
 
 def check_transcript(name: str) -> None:
-    """Check a transcript. `support.mutants` calls this too."""
+    """Check a transcript. The mutants use this as their scenario."""
     check(TRANSCRIPTS / f"{name}.txt")
 
 
@@ -38,12 +38,12 @@ def test_transcript(name: str, pytestconfig: pytest.Config) -> None:
         "wipe A",
     ],
 )
-def test_a_script_that_cannot_be_followed_is_an_error(command: str) -> None:
+def test_rejects_invalid_command(command: str) -> None:
     with pytest.raises(TranscriptError):
         rewritten(f"peers 3\nstart A B\n{command}\n----\n")
 
 
-def test_something_else_than_what_is_written_there_is_an_error(tmp_path: Path) -> None:
+def test_detects_and_rewrites_mismatched_output(tmp_path: Path) -> None:
     path = tmp_path / "one.txt"
     path.write_text("peers 1\nstart\n----\nnothing\n", encoding="utf-8")
     with pytest.raises(AssertionError):

@@ -1,7 +1,6 @@
-"""Mutants: switches that put a known bug into the code while a test runs (docs/faults.md, "Mutants").
+"""Mutants: patches that inject a known bug while a test runs (docs/faults.md, "Mutants").
 
-If the code that a mutant patches no longer exists, that is an error. Otherwise the mutant would look like a bug that no
-test finds.
+Patching code that no longer exists is an error. Otherwise the mutant would appear to have survived the tests.
 """
 
 from __future__ import annotations
@@ -22,8 +21,6 @@ from unittest import mock
 
 import pytest
 
-__all__ = ["Mutant", "MutantError", "Patch", "Scenario", "both", "changed", "replaced", "without"]
-
 TESTS = Path(__file__).parent.parent
 
 Patch = Callable[[], contextlib.AbstractContextManager[object]]
@@ -37,7 +34,7 @@ class MutantError(Exception):
 
 
 def changed(owner: Any, name: str, old: str, new: str) -> Patch:
-    """Replace a piece of text in the source of a function or method. The piece must occur exactly once."""
+    """Replace a substring in the source of a function or method. It must occur exactly once."""
 
     @contextlib.contextmanager
     def patch() -> Iterator[None]:
@@ -45,15 +42,13 @@ def changed(owner: Any, name: str, old: str, new: str) -> Patch:
         function = getattr(original, "fget", None) or getattr(original, "__func__", original)
         text = textwrap.dedent(inspect.getsource(function))
         if text.count(old) != 1:
-            raise MutantError(f"{owner.__name__}.{name} has {text.count(old)} times {old!r}")
+            raise MutantError(f"{owner.__name__}.{name} contains {old!r} {text.count(old)} times")
         scope: dict[str, Any] = {}
-        compiled = compile(
-            "from __future__ import annotations\n" + text.replace(old, new), f"<mutant of {name}>", "exec"
-        )
-        exec(compiled, vars(sys.modules[function.__module__]), scope)
-        made = getattr(scope[function.__name__], "fget", None) or scope[function.__name__]
+        source = "from __future__ import annotations\n" + text.replace(old, new)
+        exec(compile(source, f"<mutant of {name}>", "exec"), vars(sys.modules[function.__module__]), scope)
+        mutated = getattr(scope[function.__name__], "fget", None) or scope[function.__name__]
         # Change the code of the existing function, since other modules may have imported it by name.
-        code, function.__code__ = function.__code__, getattr(made, "__func__", made).__code__
+        code, function.__code__ = function.__code__, getattr(mutated, "__func__", mutated).__code__
         try:
             yield
         finally:
@@ -88,8 +83,8 @@ def both(*patches: Patch) -> Patch:
 # --- scenarios ------------------------------------------------------------------------------------------------------
 
 
-class _Log(logging.Handler):
-    """The part of pytest's caplog that the tests use."""
+class _CapLog(logging.Handler):
+    """The subset of pytest's caplog that the tests use."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -120,33 +115,33 @@ class Scenario:
         """Run the test with its fixtures, as pytest would. Raise what the test raises."""
         path, *names = self.test.split("::")
         module = _module(path)
-        found: Any = module
+        test: Any = module
         for name in names:
-            found = getattr(found, name)
-            if isinstance(found, type):
-                found = found()
+            test = getattr(test, name)
+            if isinstance(test, type):
+                test = test()
         with contextlib.ExitStack() as stack:
-            made = dict(self.arguments)
-            found(**{name: self._value(name, module, made, stack) for name in inspect.signature(found).parameters})
+            cache = dict(self.arguments)
+            test(**{name: self._fixture(name, module, cache, stack) for name in inspect.signature(test).parameters})
 
-    def _value(self, name: str, module: ModuleType, made: dict[str, Any], stack: contextlib.ExitStack) -> Any:
-        if name not in made:
-            made[name] = self._make(name, module, made, stack)
-        return made[name]
+    def _fixture(self, name: str, module: ModuleType, cache: dict[str, Any], stack: contextlib.ExitStack) -> Any:
+        if name not in cache:
+            cache[name] = self._create_fixture(name, module, cache, stack)
+        return cache[name]
 
-    def _make(self, name: str, module: ModuleType, made: dict[str, Any], stack: contextlib.ExitStack) -> Any:
+    def _create_fixture(self, name: str, module: ModuleType, cache: dict[str, Any], stack: contextlib.ExitStack) -> Any:
         if name == "tmp_path":
             return Path(stack.enter_context(tempfile.TemporaryDirectory()))
         if name == "monkeypatch":
             return stack.enter_context(pytest.MonkeyPatch.context())
         if name == "caplog":
-            log = _Log()
+            log = _CapLog()
             logging.getLogger().addHandler(log)
             stack.callback(logging.getLogger().removeHandler, log)
             return log
         function = inspect.unwrap(getattr(module, name))
         return function(
-            **{each: self._value(each, module, made, stack) for each in inspect.signature(function).parameters}
+            **{each: self._fixture(each, module, cache, stack) for each in inspect.signature(function).parameters}
         )
 
 
@@ -162,18 +157,22 @@ def _module(path: str) -> ModuleType:
     return sys.modules[name]
 
 
-@dataclass(frozen=True)
+def transcript(name: str) -> tuple[str, Mapping[str, Any]]:
+    """Return the scenario that replays a transcript."""
+    return "simulation/test_transcripts.py::check_transcript", {"name": name}
+
+
 class Mutant:
-    """A bug, its rows in docs/faults.md, and the tests that find it."""
+    """A bug, its rows in docs/faults.md, and the tests that catch it, each optionally with its arguments."""
 
-    name: str
-    rows: str
-    patch: Patch
-    scenarios: tuple[Scenario, ...]
+    def __init__(self, name: str, rows: str, patch: Patch, *tests: str | tuple[str, Mapping[str, Any]]) -> None:
+        self.name, self.rows, self.patch = name, rows, patch
+        self.scenarios = [Scenario(test) if isinstance(test, str) else Scenario(*test) for test in tests]
 
-    @classmethod
-    def of(cls, name: str, rows: str, patch: Patch, *scenarios: str | tuple[str, Mapping[str, Any]]) -> Mutant:
-        """Create a mutant. Each scenario is a test, or a test and the values of its parameters."""
-        return cls(
-            name, rows, patch, tuple(Scenario(each) if isinstance(each, str) else Scenario(*each) for each in scenarios)
-        )
+
+class RareMutant(Mutant):
+    """A mutant that the simulator catches only after more than 20 seeds, and usually hundreds."""
+
+
+class UnsimulatedMutant(Mutant):
+    """A mutant that no seed can catch, because the simulator does not model or check what it breaks."""

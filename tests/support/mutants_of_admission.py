@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, changed, without
+from support.mutant import Mutant, RareMutant, changed, without
 from zmqraft.core.raft import Raft
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.log_writer import LogWriter
@@ -16,74 +16,76 @@ _BOOTSTRAP, _RECOVERY, _GROWTH = (
 )
 
 ADMISSION = (
-    Mutant.of(
-        "a peer handles requests that were meant for another one",
+    Mutant(
+        "a peer handles requests addressed to another peer",
         "51",
         lambda: without(Identities, "check"),
         "simulation/test_links.py::test_one_follower_never_counts_as_two",
     ),
-    Mutant.of(
+    Mutant(
         "admission: an empty peer is admitted at once",
         "28, 52",
         changed(admission, "load_record", "is_admitted=False", "is_admitted=True"),
         f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
         f"{_GROWTH}::test_extended_peer_list_grows_cluster",
     ),
-    Mutant.of(
+    Mutant(
         "admission: a peer votes and acknowledges before it is admitted",
         "28",
         changed(Engine, "_rejection", "self.raft.is_admitted", "True"),
         f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
     ),
-    Mutant.of(
-        "admission: the mark is not stored",
+    Mutant(
+        "admission: the record is not persisted",
         "28",
         changed(LogWriter, "store_vote", "record != self._stored_record", "record.is_admitted"),
         f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
     ),
-    Mutant.of(
-        "admission: a silent peer counts as empty",
+    Mutant(
+        "admission: an unresponsive peer is treated as empty",
         "52",
         changed(Admission, "_by_bootstrap", "self._others(self._listed, but=reports)", "False"),
         f"{_BOOTSTRAP}::test_requires_every_listed_peer_once",
     ),
-    Mutant.of(
+    # Needs the other founders to commit an entry, and one of them to lose its disk, between two polls.
+    RareMutant(
         "admission: one round of reports suffices to bootstrap",
         "28",
         changed(Admission, "_by_bootstrap", "report.round <= self._founders_round", "False"),
         f"{_BOOTSTRAP}::test_stale_report_does_not_prove_empty_log",
     ),
-    Mutant.of(
+    Mutant(
         "admission: any incarnation of a founder is admitted",
         "28",
         changed(Admission, "_as_founder", "== self._record.incarnation", ""),
         f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
     ),
-    Mutant.of(
+    # Needs one of five members to be unreachable throughout the recovery of another.
+    RareMutant(
         "admission: the terms of a majority suffice to recover",
         "28",
         changed(Admission, "_unconfirmed", "self._raft.id in members", "False"),
         f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
     ),
-    Mutant.of(
+    Mutant(
         "admission: the log is not copied up to the last index",
         "28, 36",
         changed(Admission, "_by_copy", "< target.last_index", "< target.last_index - 1"),
         f"{_RECOVERY}::test_waits_for_uncommitted_entries",
     ),
-    Mutant.of(
+    Mutant(
         "admission: the vote is not spent",
         "28",
         changed(Raft, "admit", "self.voted_for = self.id", "pass"),
         f"{_RECOVERY}::test_does_not_vote_in_admission_term",
     ),
-    Mutant.of(
-        "admission: a new peer takes its own list for the members",
+    Mutant(
+        "admission: a new peer uses its own peer list as the configuration",
         "52",
         changed(Raft, "admit", "self.configurations.current_index == 0", "False"),
         f"{_RECOVERY}::test_cluster_configuration_overrides_peer_list",
     ),
-    Mutant.of(
+    Mutant(
         "admission: a leader adds a removed peer again",
         "36",
         changed(Promotion, "_new_listed", ", *raft.removed", ""),

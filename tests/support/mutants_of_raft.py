@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.mutant import Mutant, both, changed, replaced, without
+from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced, transcript, without
 from zmqraft.core import raft
 from zmqraft.core.configuration import ConfigurationHistory
 from zmqraft.core.progress import Progress
@@ -15,8 +15,7 @@ from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 _PAPER = "unit/core/test_raft_paper.py"
 _MEMBERSHIP, _REPLICATION = "simulation/engine/test_membership.py", "simulation/engine/test_replication.py"
-_TRANSCRIPT = "simulation/test_transcripts.py::check_transcript"
-_INSTALL, _OWN = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_extension_messages.py"
+_INSTALL, _EXTENSIONS = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_extension_messages.py"
 
 
 def _only_new(original: Any) -> Any:
@@ -25,35 +24,35 @@ def _only_new(original: Any) -> Any:
 
 RAFT = (
     # --- votes and terms ---
-    Mutant.of(
+    Mutant(
         "a peer forgets its vote",
         "2",
         changed(Raft, "_follow", "self.leader_id = leader_id", "self.leader_id, self.voted_for = leader_id, None"),
-        (_TRANSCRIPT, {"name": "02_vote_outlives_the_leader"}),
+        transcript("02_vote_survives_leader_change"),
     ),
-    Mutant.of(
+    Mutant(
         "a candidate does not record its vote for itself",
         "4",
         changed(Raft, "become_candidate", "self.voted_for = self.id", "self.voted_for = None"),
-        (_TRANSCRIPT, {"name": "04_candidate_keeps_its_own_vote"}),
+        transcript("04_candidate_persists_own_vote"),
     ),
-    Mutant.of(
-        "a late reply counts as the answer to a newer request",
+    Mutant(
+        "a stale response is matched to a newer request",
         "5, 13, 16",
         both(
             changed(RemotePeer, "acknowledged_by", "if message[0][0] == message_id:", "if True:"),
-            changed(Progress, "maybe_decrease", "max(wanted, self.match + 1)", "max(wanted, 1)"),
+            changed(Progress, "maybe_decrease", "max(hint, self.match + 1)", "max(hint, 1)"),
         ),
-        (_TRANSCRIPT, {"name": "13_16_late_refusals"}),
+        transcript("13_16_stale_rejections"),
     ),
-    Mutant.of(
-        "a refusal moves the next index below the match index",
+    RareMutant(
+        "a rejection moves the next index below the match index",
         "13, 16",
-        changed(Progress, "maybe_decrease", "max(wanted, self.match + 1)", "max(prev_index - 1, 1)"),
-        (f"{_OWN}::TestPipelining::test_retransmits_lost_appends", {"lost": (0,)}),
+        changed(Progress, "maybe_decrease", "max(hint, self.match + 1)", "max(prev_index - 1, 1)"),
+        (f"{_EXTENSIONS}::TestPipelining::test_retransmits_lost_appends", {"lost": (0,)}),
     ),
-    Mutant.of(
-        "a refused vote states the old term",
+    Mutant(
+        "a vote rejection carries the old term",
         "6",
         changed(
             Raft,
@@ -61,10 +60,10 @@ RAFT = (
             "return VoteReply(self.current_term, granted)",
             "return VoteReply(self.current_term - (not granted and self.current_term == request.term), granted)",
         ),
-        (_TRANSCRIPT, {"name": "06_refusal_states_the_new_term"}),
+        transcript("06_rejection_carries_new_term"),
     ),
-    Mutant.of(
-        "refusing a vote restarts the election timer",
+    RareMutant(
+        "rejecting a vote resets the election timer",
         "W12",
         changed(
             Raft,
@@ -72,9 +71,9 @@ RAFT = (
             "    if request.is_pre_vote:\n",
             "    self._restart_election_timer(now)\n    if request.is_pre_vote:\n",
         ),
-        f"{_PAPER}::test_only_a_granted_vote_restarts_the_election_timer",
+        f"{_PAPER}::test_only_granted_vote_resets_election_timer",
     ),
-    Mutant.of(
+    Mutant(
         "a candidate's own vote does not count in a joint configuration",
         "7",
         changed(
@@ -83,10 +82,10 @@ RAFT = (
             "is_quorum(self._votes,",
             "is_quorum(self._votes - ({self.id} if self.configuration.is_joint else set()),",
         ),
-        (_TRANSCRIPT, {"name": "07_alone_in_a_joint_configuration"}),
+        transcript("07_single_peer_joint_configuration"),
     ),
-    Mutant.of(
-        "a candidate with an older log gets the vote",
+    Mutant(
+        "a candidate with a stale log is granted the vote",
         "section 5.4.1",
         changed(
             Raft,
@@ -94,19 +93,16 @@ RAFT = (
             "(request.last_term, request.last_index) < (self.log.last_term, self.log.last_index)",
             "False",
         ),
-        (
-            f"{_PAPER}::test_a_peer_votes_only_for_a_log_that_is_as_new_as_its_own",
-            {"last_index": 2, "last_term": 2, "granted": False},
-        ),
+        (f"{_PAPER}::test_votes_only_for_up_to_date_log", {"last_index": 2, "last_term": 2, "granted": False}),
     ),
-    Mutant.of(
-        "peers vote although they hear a leader",
+    Mutant(
+        "peers vote during a leader lease",
         "43, W12",
         changed(Raft, "_in_leader_lease", "if self.is_leader:", "return False\n    if self.is_leader:"),
-        (_TRANSCRIPT, {"name": "43_partial_partition"}),
-        f"{_PAPER}::test_a_peer_that_hears_a_leader_ignores_candidates",
+        transcript("43_partial_partition"),
+        f"{_PAPER}::test_leader_lease_rejects_vote_requests",
     ),
-    Mutant.of(
+    Mutant(
         "a removed peer can start elections",
         "35",
         both(
@@ -115,38 +111,40 @@ RAFT = (
         ),
         f"{_MEMBERSHIP}::test_removed_peer_does_not_disrupt_leader",
     ),
-    Mutant.of(
+    # Only disrupts or delays the cluster, no more than faults do.
+    UnsimulatedMutant(
         "elections begin without a pre-vote",
         "44",
         changed(Raft, "become_pre_candidate", "self.in_pre_vote = True", "return self.become_candidate(now, reason)"),
-        f"{_PAPER}::test_a_peer_that_wins_no_pre_vote_keeps_its_term",
+        f"{_PAPER}::test_failed_pre_vote_keeps_term",
     ),
-    Mutant.of(
-        "a candidate with an older log wins the pre-vote",
+    RareMutant(
+        "a candidate with a stale log wins the pre-vote",
         "33, 44",
         changed(Raft, "_step_pre_vote", "return not is_behind", "return True"),
         f"{_MEMBERSHIP}::TestUnknownSenders::test_elects_new_member_despite_outdated_candidate",
     ),
-    Mutant.of(
-        "a peer with a newer log does not stand for election itself",
+    # Needs a peer that holds the only copy of its own removal, and a vote request from a member.
+    RareMutant(
+        "a more up-to-date peer does not campaign after a pre-vote",
         "44",
-        changed(Raft, "_step_pre_vote", "if is_behind and is_free", "if False"),
-        (_TRANSCRIPT, {"name": "44_candidate_in_the_middle_of_a_change"}),
+        changed(Raft, "_step_pre_vote", "if is_behind and is_passive", "if False"),
+        transcript("44_election_during_change"),
     ),
-    Mutant.of(
-        "a leader without a majority does not step down",
+    Mutant(
+        "a leader without a quorum does not step down",
         "W11",
         changed(Raft, "tick", "if now >= self.tick_at and", "if False and"),
-        f"{_PAPER}::test_a_leader_that_reaches_no_majority_steps_down",
+        f"{_PAPER}::test_leader_steps_down_without_quorum",
     ),
     # --- append and commit ---
-    Mutant.of(
+    Mutant(
         "entries of older terms are committed by counting replicas",
         "8",
         changed(Raft, "_maybe_commit", "if self.log.term_at(index) != self.current_term:", "if False:"),
-        (_TRANSCRIPT, {"name": "08_figure_8"}),
+        transcript("08_figure_8"),
     ),
-    Mutant.of(
+    Mutant(
         "every append truncates the log",
         "9, W2",
         changed(
@@ -158,33 +156,34 @@ RAFT = (
             "    elif conflict is not None:",
         ),
         (
-            f"{_PAPER}::test_a_follower_removes_entries_only_from_the_first_conflict_on",
+            f"{_PAPER}::test_follower_truncates_at_first_conflict",
             {"prev_index": 0, "prev_term": 0, "sent": (1,), "log": [1, 2], "effects": []},
         ),
     ),
-    Mutant.of(
-        "a follower commits entries that it has not compared",
+    Mutant(
+        "a follower commits unverified entries",
         "10, W2",
         changed(Raft, "step_append_entries", "min(request.commit_index, verified)", "request.commit_index"),
-        f"{_PAPER}::test_a_follower_commits_only_entries_that_it_has_compared_with_the_leaders",
+        f"{_PAPER}::test_follower_commits_only_verified_entries",
     ),
-    Mutant.of(
-        "a commit notice commits entries that were not compared",
+    # Harmful only in combination with another bug.
+    UnsimulatedMutant(
+        "a commit notice commits unverified entries",
         "10, W2",
         changed(Raft, "step_commit_notice", "self._verified_index", "self.log.last_index"),
-        f"{_OWN}::TestCommitNotice::test_commits_only_matched_entries",
+        f"{_EXTENSIONS}::TestCommitNotice::test_commits_only_matched_entries",
     ),
-    Mutant.of(
+    RareMutant(
         "a new leader keeps the match indexes of an older term",
         "12",
         both(
             changed(Raft, "become_follower", "self.progress = {}", "pass"),
             changed(Raft, "_begin_election", "self.progress = {}", "pass"),
         ),
-        (_TRANSCRIPT, {"name": "12_match_of_another_term"}),
+        transcript("12_stale_match_index"),
     ),
-    Mutant.of(
-        "a match index goes back",
+    Mutant(
+        "a match index decreases",
         "11",
         changed(
             Progress,
@@ -192,15 +191,15 @@ RAFT = (
             "self.match = max(self.match, last_index)",
             "self.match = last_index if last_index % 5 else self.match - 1",
         ),
-        (_TRANSCRIPT, {"name": "36_removed_wiped_added_again"}),
+        transcript("36_removed_wiped_added_again"),
     ),
-    Mutant.of(
-        "an append below the snapshot is refused",
+    RareMutant(
+        "an append below the snapshot is rejected",
         "17, 18",
         changed(Raft, "step_append_entries", "if request.prev_index >= self.log.snapshot_index:", "if True:"),
-        (_TRANSCRIPT, {"name": "17_18_compacted_log"}),
+        transcript("17_18_compacted_log"),
     ),
-    Mutant.of(
+    Mutant(
         "an append below the commit index stops the peer",
         "W3",
         changed(
@@ -211,9 +210,9 @@ RAFT = (
             "        raise InvariantError('cowardly refusing')\n"
             "    if request.prev_index > self.log.last_index:",
         ),
-        (_TRANSCRIPT, {"name": "w03_append_below_the_commit_index"}),
+        transcript("w03_append_below_commit_index"),
     ),
-    Mutant.of(
+    Mutant(
         "a leader counts its own unsynced entries",
         "19",
         both(
@@ -225,15 +224,16 @@ RAFT = (
                 "self._effects.append(AppendToLog(entries))\n    self.synced_index = entries.last_index",
             ),
         ),
-        f"{_PAPER}::test_a_leader_counts_itself_only_after_its_own_sync",
+        f"{_PAPER}::test_leader_counts_itself_only_after_sync",
     ),
-    Mutant.of(
+    # Harmful only in combination with another bug.
+    UnsimulatedMutant(
         "a follower accepts a second leader in one term",
         "W25",
-        changed(Raft, "_follow", "if self.is_leader or self.leader_id not in (None, leader_id):", "if False:"),
-        f"{_PAPER}::test_a_second_leader_in_a_term_is_an_error",
+        changed(Raft, "_follow", "self.is_leader or self.leader_id not in (None, leader_id)", "False"),
+        f"{_PAPER}::test_second_leader_in_term_is_fatal",
     ),
-    Mutant.of(
+    Mutant(
         "a conflict is resolved entry by entry, not term by term",
         "W26",
         changed(
@@ -242,39 +242,39 @@ RAFT = (
             "start = self.log.first_index_of_term_at(request.prev_index)",
             "start = request.prev_index",
         ),
-        (_TRANSCRIPT, {"name": "w26_conflicts_term_by_term"}),
+        transcript("w26_conflicts_term_by_term"),
     ),
-    Mutant.of(
+    # The simulator does not roll back disks.
+    UnsimulatedMutant(
         "a leader keeps sending to a follower that has lost its data",
         "28",
         changed(Raft, "_mark_data_lost", "progress.next = self.log.last_index + 1\n", "pass\n"),
         f"{_REPLICATION}::test_rolled_back_follower_gets_only_heartbeats",
     ),
-    Mutant.of(
-        "a follower that has lost its data counts for commits",
+    # The simulator does not roll back disks.
+    UnsimulatedMutant(
+        "a follower that has lost its data counts toward commits",
         "28",
         changed(Raft, "_maybe_commit", " if not each.has_lost_data", ""),
-        (_TRANSCRIPT, {"name": "28_follower_that_lost_its_disk"}),
+        transcript("28_follower_disk_loss"),
     ),
-    Mutant.of(
+    # The simulator does not roll back disks.
+    UnsimulatedMutant(
         "a follower that has lost its data confirms reads",
         "28",
         changed(Progress, "maybe_decrease", "if prev_index <=", "self.read_acknowledged = read\n    if prev_index <="),
         "simulation/engine/test_read_index.py::test_rolled_back_follower_does_not_confirm_read",
     ),
     # --- snapshots ---
-    Mutant.of(
+    RareMutant(
         "conflicting entries stay in the log after a snapshot",
         "23",
         changed(
-            Raft,
-            "snapshot_installed",
-            "if self.log.term_at(index) == term:",
-            "if self.log.term_at(index) is not None:",
+            Raft, "snapshot_installed", "if self.log.term_at(index) == term:", "if self.log.term_at(index) is not None:"
         ),
         (f"{_INSTALL}::test_snapshot_replaces_conflicting_log", {"term": 1}),
     ),
-    Mutant.of(
+    RareMutant(
         "a follower installs a snapshot below its commit index",
         "W4",
         changed(
@@ -285,16 +285,15 @@ RAFT = (
         ),
         f"{_INSTALL}::test_ignores_stale_snapshot",
     ),
-    Mutant.of(
-        "after a snapshot without a configuration, a peer trusts its old one",
+    # Needs a leader that joined from a snapshot, and a member that missed the changes below that snapshot.
+    RareMutant(
+        "a stale configuration is trusted after a snapshot without one",
         "W6",
-        changed(
-            Raft, "snapshot_installed", "self.is_configuration_known = False", "self.is_configuration_known = True"
-        ),
+        changed(Raft, "snapshot_installed", "configuration is not None", "True"),
         f"{_INSTALL}::test_campaigns_only_with_confirmed_configuration",
     ),
     # --- membership ---
-    Mutant.of(
+    RareMutant(
         "members change without a joint configuration",
         "29",
         changed(
@@ -303,21 +302,21 @@ RAFT = (
             "return current.joint_with(tuple(peers))",
             "return ClusterConfiguration(tuple(peers))",
         ),
-        (_TRANSCRIPT, {"name": "29_two_changes_two_leaders"}),
+        transcript("29_two_changes_two_leaders"),
     ),
-    Mutant.of(
+    Mutant(
         "a joint configuration needs only the new majority",
         "section 6",
-        both(lambda: replaced(raft, "is_quorum", _only_new), lambda: replaced(raft, "committed_index", _only_new)),
-        (f"{_PAPER}::test_a_joint_configuration_needs_both_majorities", {"others": "45", "enough": False}),
+        both(lambda: replaced(raft, "is_quorum", _only_new), lambda: replaced(raft, "quorum_value", _only_new)),
+        (f"{_PAPER}::test_joint_configuration_requires_both_majorities", {"others": "45", "enough": False}),
     ),
-    Mutant.of(
-        "a configuration still counts after its entry was truncated",
+    RareMutant(
+        "a truncated configuration stays active",
         "30, W7",
         lambda: without(ConfigurationHistory, "truncate_after", False),
-        (_TRANSCRIPT, {"name": "30_truncated_configuration"}),
+        transcript("30_truncated_configuration"),
     ),
-    Mutant.of(
+    Mutant(
         "a new leader does not finish a membership change",
         "31, W9",
         changed(
@@ -326,9 +325,9 @@ RAFT = (
             "self.is_leader and",
             "self.is_leader and self.log.term_at(self.configurations.current_index) == self.current_term and",
         ),
-        (_TRANSCRIPT, {"name": "31_joint_configuration_is_taken_over"}),
+        transcript("31_new_leader_leaves_joint_configuration"),
     ),
-    Mutant.of(
+    Mutant(
         "a new leader appends no checkpoint",
         "W9, 31",
         changed(
@@ -338,21 +337,16 @@ RAFT = (
             "    self.log.append(index, [(index, self.current_term)])\n",
             "",
         ),
-        f"{_PAPER}::test_a_new_leader_commits_older_entries_with_the_first_one_of_its_own_term",
+        f"{_PAPER}::test_checkpoint_commits_entries_of_earlier_terms",
     ),
-    Mutant.of(
+    Mutant(
         "the final configuration is appended before the joint one is committed",
         "32",
-        changed(
-            Raft,
-            "needs_final_configuration",
-            "self.configurations.current_index <= self.commit_index",
-            "True",
-        ),
-        (_TRANSCRIPT, {"name": "32_final_waits_for_joint"}),
+        changed(Raft, "needs_final_configuration", "self.configurations.current_index <= self.commit_index", "True"),
+        transcript("32_final_waits_for_joint"),
     ),
-    Mutant.of(
-        "peers vote only for members that they know",
+    RareMutant(
+        "peers vote only for candidates in their own configuration",
         "33",
         changed(
             Raft,
@@ -360,27 +354,29 @@ RAFT = (
             "if request.candidate_id == self.id:",
             "if request.candidate_id == self.id or request.candidate_id not in self.configuration:",
         ),
-        (_TRANSCRIPT, {"name": "33_member_that_missed_the_change"}),
+        transcript("33_voter_with_stale_configuration"),
     ),
-    Mutant.of(
-        "a peer that is not a member refuses to vote",
+    RareMutant(
+        "a learner rejects all vote requests",
         "34",
         changed(Raft, "step_request_vote", "and not is_behind", "and not is_behind and self.role is not Role.LEARNER"),
-        (_TRANSCRIPT, {"name": "34_member_that_does_not_know_it"}),
+        transcript("34_voter_unaware_of_promotion"),
     ),
-    Mutant.of(
+    # Only disrupts or delays the cluster, no more than faults do.
+    UnsimulatedMutant(
         "a removed leader steps down before its removal is committed",
         "W10",
         both(
             changed(Raft, "is_removed", "and not self.is_changing", ""),
             changed(LeadershipTransfer, "_leave_cluster", "if self._is_removal_applied or", "if True or"),
         ),
-        (_TRANSCRIPT, {"name": "w10_removed_leader_steps_down_last"}),
+        transcript("w10_removed_leader_steps_down_last"),
     ),
-    Mutant.of(
-        "a leader takes a new peer for a removed one with the same id",
+    # The simulator does not roll back disks.
+    UnsimulatedMutant(
+        "a re-added peer keeps its old progress",
         "36",
         changed(Raft, "_update_progress", "del self.progress[peer_id]", "self.progress[peer_id].leaves_at = math.inf"),
-        (_TRANSCRIPT, {"name": "36_removed_wiped_added_again"}),
+        transcript("36_removed_wiped_added_again"),
     ),
 )

@@ -1,10 +1,10 @@
-"""Mutants of the engine: what it stores, applies and answers, and when."""
+"""Mutants of the engine: persistence, the state machine, updates, reads and snapshots."""
 
 from __future__ import annotations
 
-from support.mutant import Mutant, both, changed, without
+from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, transcript, without
 from zmqraft.core.raft import Raft
-from zmqraft.server.engine import startup as recovery
+from zmqraft.server.engine import startup
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
@@ -16,67 +16,63 @@ from zmqraft.server.runtime import compaction
 
 _ELECTIONS, _READS = "simulation/engine/test_elections.py", "simulation/engine/test_read_index.py"
 _UPDATES, _SCENARIOS = "simulation/engine/test_updates.py", "simulation/test_scenarios.py"
-_TRANSCRIPT = "simulation/test_transcripts.py::check_transcript"
 _INSTALL, _SYNC = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_background_sync.py"
-_TURNS = "simulation/engine/test_fast_path.py"
+_FAST_PATH = "simulation/engine/test_fast_path.py"
 
 
 SERVER = (
-    Mutant.of(
-        "a vote is not stored",
+    Mutant(
+        "a vote is not persisted",
         "1, 3, W1",
         lambda: without(LogWriter, "store_vote"),
-        (_TRANSCRIPT, {"name": "01_vote_outlives_a_crash"}),
+        transcript("01_vote_survives_crash"),
     ),
-    Mutant.of(
-        "a new term is not stored while turns are short",
+    Mutant(
+        "a new term is not persisted on the fast path",
         "1, 3, W1",
         both(
             changed(Engine, "_dispatch", "self.fast_path.suspend()", "pass"),
             changed(Engine, "_after_step", "self.fast_path.suspend()", "pass"),
         ),
-        f"{_TURNS}::test_persists_new_term_before_reply",
+        f"{_FAST_PATH}::test_persists_new_term_before_reply",
     ),
-    Mutant.of(
-        "turns are short whatever is due",
+    Mutant(
+        "the fast path ignores pending work",
         "31",
         changed(FastPath, "renew", "raft, clients = self._raft, self._clients", "self.until = math.inf\n    return"),
         "simulation/engine/test_membership.py::test_retried_change_is_idempotent",
     ),
-    Mutant.of(
-        "a stored vote counts in a later term",
+    # The simulator does not swap state files.
+    UnsimulatedMutant(
+        "a persisted vote carries over to a later term",
         "W27",
-        changed(
-            recovery,
-            "open_raft",
-            "current_term, voted_for = log.last_term, None",
-            "current_term = log.last_term",
-        ),
+        changed(startup, "open_raft", "current_term, voted_for = log.last_term, None", "current_term = log.last_term"),
         f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
     ),
-    Mutant.of(
-        "a stored term below that of the last entry is not raised",
+    # The simulator does not swap state files.
+    UnsimulatedMutant(
+        "a persisted term below the log's last term is not raised",
         "20",
-        changed(recovery, "open_raft", "if current_term < log.last_term:", "if False:"),
+        changed(startup, "open_raft", "if current_term < log.last_term:", "if False:"),
         f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
     ),
-    Mutant.of(
+    Mutant(
         "entries are applied before they are committed",
         "figure 3",
         changed(
             Engine, "take_committed", "min(self.raft.commit_index, self.raft.synced_index)", "self.raft.synced_index"
         ),
-        (_TRANSCRIPT, {"name": "10_unverified_end_is_not_committed"}),
+        transcript("10_unverified_suffix_not_committed"),
     ),
-    Mutant.of(
-        "entries are not applied again after a restart",
+    Mutant(
+        "entries are not replayed after a restart",
         "50",
         changed(Engine, "__init__", "self.submitted_index = last_applied", "self.submitted_index = log.last_index"),
-        (_TRANSCRIPT, {"name": "08_figure_8"}),
+        transcript("08_figure_8"),
     ),
-    # --- syncs in the background ---
-    Mutant.of(
-        "a sync from an earlier term counts",
+    # --- background syncs ---
+    RareMutant(
+        "a sync from an earlier term advances the synced index",
         "15",
         both(
             changed(LogWriter, "finish_sync", "if sync is self.running_sync:", "if True:"),
@@ -84,14 +80,14 @@ SERVER = (
         ),
         f"{_SYNC}::test_ignores_sync_completed_after_step_down",
     ),
-    Mutant.of(
-        "a leader with a hanging disk does not step down",
+    RareMutant(
+        "a leader with a stalled disk does not step down",
         "46",
         changed(LogWriter, "check_sync", "if now >= self.sync_deadline and self.lags_quorum:", "if False:"),
         f"{_SYNC}::test_leader_steps_down_when_sync_hangs",
     ),
     # --- updates ---
-    Mutant.of(
+    RareMutant(
         "updates are appended in a later term than they arrived in",
         "14",
         both(
@@ -105,8 +101,8 @@ SERVER = (
         ),
         f"{_UPDATES}::test_queued_update_is_not_appended_in_later_term",
     ),
-    Mutant.of(
-        "repeated updates are not recognized",
+    Mutant(
+        "retried updates are not deduplicated",
         "42",
         both(
             changed(ClientRequests, "_new_intake", "self._log.request_index.find", "lambda request_id: None"),
@@ -114,15 +110,15 @@ SERVER = (
         ),
         f"{_UPDATES}::test_deduplicates_across_restarts",
     ),
-    Mutant.of(
-        "many updates are acknowledged as if their entries were always consecutive",
+    Mutant(
+        "a batch is acknowledged although its indexes are not consecutive",
         "42",
         changed(
             ClientRequests, "_request_updates", "[*map(self._find_request, ids)] != [*range(", "False and [*range("
         ),
         f"{_UPDATES}::test_rejects_batch_with_non_consecutive_indexes",
     ),
-    Mutant.of(
+    RareMutant(
         "a snapshot is installed without its request ids",
         "42",
         changed(
@@ -134,19 +130,19 @@ SERVER = (
         ),
         f"{_INSTALL}::test_snapshot_carries_request_ids",
     ),
-    Mutant.of(
-        "a forgotten request id is accepted after the clock was set back",
+    RareMutant(
+        "an expired request id is accepted after the clock was set back",
         "W21",
         changed(ClientRequests, "_acceptable_times", "index.forgotten_until), latest", "0), latest"),
         f"{_UPDATES}::test_evicted_id_stays_rejected_after_clock_rollback",
     ),
-    Mutant.of(
-        "a repeated update is answered only on its first connection",
+    Mutant(
+        "a retried update is acknowledged only on its first connection",
         "W22",
         changed(ClientRequests, "_await_entry", "self._waiting.add(index, identity, message_id, 0)", "pass"),
         f"{_UPDATES}::test_retry_before_commit_moves_reply_to_new_route",
     ),
-    Mutant.of(
+    RareMutant(
         "a leader accepts any number of uncommitted updates",
         "W23",
         both(
@@ -155,27 +151,28 @@ SERVER = (
         ),
         f"{_UPDATES}::test_uncommitted_updates_are_bounded",
     ),
-    Mutant.of(
+    Mutant(
         "the secret is not checked",
         "W24",
         changed(Engine, "_dispatch", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
         ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "leader"}),
     ),
-    Mutant.of(
+    # The simulator sends no malformed messages.
+    UnsimulatedMutant(
         "a malformed message stops the peer",
         "W24",
         changed(Engine, "receive_other", 'self._drop("malformed message", error)', "raise"),
         ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "follower"}),
     ),
-    # --- members ---
-    Mutant.of(
+    # --- membership ---
+    Mutant(
         "a membership change is acknowledged before it is committed",
         "W10",
         changed(ConfigUpdates, "_done_index", "return index if index <= done_until else None", "return index"),
-        (_TRANSCRIPT, {"name": "w10_removed_leader_steps_down_last"}),
+        transcript("w10_removed_leader_steps_down_last"),
     ),
-    Mutant.of(
-        "a configuration is stored before its entry, which must then exist",
+    RareMutant(
+        "the state file records a configuration before its entry is synced",
         "W8",
         both(
             changed(
@@ -185,7 +182,7 @@ SERVER = (
                 "writer.write_proposals()\n    if raft.is_admitted:\n        writer.store_configuration()\n",
             ),
             changed(
-                recovery,
+                startup,
                 "recover_configurations",
                 "context = log.snapshot.context\n",
                 "context = log.snapshot.context\n"
@@ -196,14 +193,14 @@ SERVER = (
         (f"{_SCENARIOS}::test_a_power_cut_at_each_step_of_a_change", {"who": "leader"}),
     ),
     # --- reads ---
-    Mutant.of(
-        "a deposed leader answers reads",
+    RareMutant(
+        "a deposed leader serves reads",
         "38, W11",
         changed(ClientRequests, "serve_reads", "while reads and reads[0][0] <= confirmed:", "while reads:"),
-        (_TRANSCRIPT, {"name": "38_read_of_a_deposed_leader"}),
+        transcript("38_read_on_deposed_leader"),
     ),
-    Mutant.of(
-        "a new leader answers reads before it has committed an entry",
+    RareMutant(
+        "a new leader serves reads before its first commit",
         "39",
         both(
             changed(
@@ -214,23 +211,24 @@ SERVER = (
             ),
             changed(ClientRequests, "serve_reads", " or not raft.has_committed_in_term", ""),
         ),
-        (_TRANSCRIPT, {"name": "39_read_before_the_own_term"}),
+        transcript("39_read_before_first_commit"),
     ),
-    Mutant.of(
+    # Needs a read on an isolated leader, with responses that arrive after an election.
+    RareMutant(
         "replies to earlier requests confirm a read",
         "40",
         changed(Raft, "append_sent", "self._newest_read)", "self._newest_read + 1)"),
-        (_TRANSCRIPT, {"name": "40_answer_to_an_older_round"}),
+        transcript("40_read_with_stale_acknowledgment"),
     ),
     # --- snapshots ---
-    Mutant.of(
+    Mutant(
         "entries below an installed snapshot are applied",
         "22",
         changed(Engine, "_install", "self.submitted_index = snapshot.index", "pass"),
         f"{_SCENARIOS}::test_a_snapshot_is_installed_in_the_middle_of_everything",
     ),
-    Mutant.of(
-        "a repeated chunk of a snapshot is written twice",
+    RareMutant(
+        "a retransmitted snapshot chunk is written twice",
         "24",
         both(
             changed(IncomingSnapshot, "receive", "if chunk.offset != self.offset:", "if False:"),
@@ -238,31 +236,32 @@ SERVER = (
         ),
         f"{_INSTALL}::test_duplicate_chunk_is_idempotent",
     ),
-    Mutant.of(
+    RareMutant(
         "a snapshot is assembled from the chunks of two leaders",
         "W5",
         changed(Chunk, "key", "(self.leader_id, self.term, self.index,", "(self.index,"),
         f"{_INSTALL}::test_new_leader_restarts_transfer",
     ),
-    Mutant.of(
+    RareMutant(
         "a snapshot is installed without its configuration",
         "25, W6",
         both(
             changed(Engine, "_install", "if context.peers is not None:", "if False:"),
-            changed(Raft, "snapshot_installed", "self.is_configuration_known = False", "pass"),
+            changed(Raft, "snapshot_installed", "configuration is not None", "True"),
         ),
         f"{_INSTALL}::test_snapshot_carries_configuration",
     ),
-    Mutant.of(
+    RareMutant(
         "a snapshot contains the newest configuration, not that of its index",
         "25, 26",
         changed(compaction, "configuration_at", "if at <= index:", "if True:"),
         "integration/server/test_compaction.py::test_the_configuration_at_an_index_is_what_was_committed_there",
     ),
-    Mutant.of(
+    # Needs a power loss right after installing a snapshot that contains a membership change.
+    RareMutant(
         "a restarted peer ignores the configuration in its snapshot",
         "W7",
-        changed(recovery, "recover_configurations", "if context.peers is not None:", "if False:"),
+        changed(startup, "recover_configurations", "if context.peers is not None:", "if False:"),
         "integration/server/test_compaction.py::test_a_peer_starts_with_the_configuration_of_its_snapshot",
     ),
 )

@@ -1,11 +1,11 @@
-"""Mutants of the storage: what it writes to disk, and how it reads that at the start."""
+"""Mutants of the storage: writes, syncs and crash recovery."""
 
 from __future__ import annotations
 
 import contextlib
 from typing import Any
 
-from support.mutant import Mutant, both, changed, replaced, without
+from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced, without
 from zmqraft.storage.fs.failure import FailStop, _Writing
 from zmqraft.storage.log import opening as log_opening
 from zmqraft.storage.log import torn_tail
@@ -30,13 +30,13 @@ def _truncation_is_not_synced() -> contextlib.AbstractContextManager[object]:
 
 
 STORAGE = (
-    Mutant.of(
+    Mutant(
         "nothing is synced",
         "19, 21",
         lambda: without(IndexFile, "sync"),
         (f"{_SCENARIOS}::test_what_is_acknowledged_outlives_a_power_cut_of_all", {"size": 3, "background": False}),
     ),
-    Mutant.of(
+    Mutant(
         "failed syncs are ignored",
         "45, W15",
         changed(
@@ -47,13 +47,14 @@ STORAGE = (
         ),
         f"{_SCENARIOS}::test_a_failed_sync_stops_the_peer",
     ),
-    Mutant.of(
+    # Harmful only in combination with another bug.
+    UnsimulatedMutant(
         "writes continue after a failed one",
         "45, 47, W13, W14, W15",
         changed(FailStop, "fail", "self.failure = cause", "pass"),
         f"{_SYNC}::TestFileLog::test_failed_background_sync_is_fatal",
     ),
-    Mutant.of(
+    Mutant(
         "a failed write is reported as a success",
         "47, 48",
         both(
@@ -64,26 +65,26 @@ STORAGE = (
         ),
         (f"{_SCENARIOS}::test_a_full_disk_stops_a_peer_and_not_the_cluster", {"who": "follower"}),
     ),
-    Mutant.of(
-        "the name of a new file is not synced",
+    Mutant(
+        "the directory entry of a new file is not synced",
         "27, W20",
         changed(LogDirectory, "place_spare", "self.fs.sync_directory(folder)", "pass"),
         (f"{_SCENARIOS}::test_entries_in_a_new_file_outlive_a_power_cut", {"seed": 0}),
     ),
-    Mutant.of(
+    RareMutant(
         "a truncation is not synced",
         "23",
         _truncation_is_not_synced,
         f"{_SCENARIOS}::test_a_truncation_outlives_a_power_cut",
     ),
-    Mutant.of(
-        "an incomplete newest file prevents the start",
+    Mutant(
+        "an incomplete last file prevents startup",
         "W17",
         changed(log_opening, "_open_files", "if position != len(files) - 1:", "if True:"),
         (f"{_OPENING}::test_removes_newest_file_with_truncated_header", {"last": 7}),
     ),
-    Mutant.of(
-        "an interrupted installation of a snapshot is not finished",
+    RareMutant(
+        "an interrupted snapshot installation is not completed",
         "W18",
         changed(
             log_opening,
@@ -93,19 +94,19 @@ STORAGE = (
         ),
         (f"{_OPENING}::test_completes_interrupted_snapshot_install", {"index": 20, "term": 2}),
     ),
-    Mutant.of(
+    Mutant(
         "zeros at the end of the log are read as entries",
         "49",
         changed(torn_tail, "count_untorn", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
         (f"{_OPENING}::test_removes_all_zero_tail_entries", {"zeroed": 3}),
     ),
-    Mutant.of(
-        "checksums are not checked",
+    Mutant(
+        "checksums are not verified",
         "W16, W19",
         lambda: without(IndexFile, "unmatched", []),
         (f"{_CHECKSUMS}::test_detects_corrupt_entry", {"closed": True, "index": 3, "first": 1, "byte": 19}),
     ),
-    Mutant.of(
+    Mutant(
         "a peer trusts the page cache after a failed sync",
         "W15",
         changed(FilePersistence, "_open", "if content and self._always_durable:", "if False:"),

@@ -1,12 +1,12 @@
-"""The members and consumers of the cluster, and the history of their changes in the log (section 6 of the paper).
+"""Cluster configurations (members and consumers), and their history in the log (Raft paper, §6).
 
-The last configuration in the log is the one in use, committed or not. If its entry is truncated, the configuration
-before it counts again.
+The latest configuration in the log is active, committed or not. If its entry is truncated, the previous configuration
+becomes active again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, TypeAlias
@@ -45,9 +45,12 @@ def _check_consumers(value: object) -> tuple[tuple[str, int], ...]:
 
 @dataclass(frozen=True)
 class ClusterConfiguration:
-    """The peers of a cluster, as (id, url). During a change (joint consensus), ``old`` has the previous list.
+    """The membership of a cluster.
 
-    ``consumers`` are the programs that still need the entries after an index, as (name, index).
+    Attributes:
+        peers: The members, as (id, URL).
+        old: The previous members during a change (joint consensus), and otherwise None.
+        consumers: The applications that still need the entries after an index, as (name, index).
     """
 
     peers: PeerList
@@ -56,41 +59,39 @@ class ClusterConfiguration:
 
     @classmethod
     def from_value(cls, value: object) -> ClusterConfiguration:
-        """Decode the form in CONFIG entries and state files (docs/protocol.md, "Log entry"). Raises ValueError."""
+        """Decode the format of CONFIG entries and state files (docs/protocol.md, "Log entry").
+
+        Raises:
+            ValueError: The value is not a valid configuration.
+        """
         if isinstance(value, dict):
             keys, consumers = set(value) - {"consumers"}, _check_consumers(value.get("consumers", {}))
             if keys == {"peers"}:
                 return cls(_check_peers(value["peers"]), None, consumers)
             if keys != {"old", "new"}:
                 raise ValueError(f"a joint configuration must have the keys old and new, not {sorted(map(str, value))}")
-            joint = cls(_check_peers(value["new"]), _check_peers(value["old"]), consumers)
-            joint.check_urls()
-            return joint
+            return cls(_check_peers(value["old"]), None, consumers).joint_with(value["new"])
         return cls(_check_peers(value))
 
-    def check_urls(self) -> None:
-        """Raise ValueError if a peer has different urls in the two lists, unless it gets another key."""
-        old = dict(self.old or ())
-        for peer_id, url in self.peers:
-            # The url of a peer with a key ends with "?key=...". A peer can get a key, or a new one.
-            if old.get(peer_id, url) != url and "?" not in url:
-                raise ValueError(f"peer {peer_id!r} has two urls: {old[peer_id]} and {url}")
-
     def to_value(self) -> PeersValue:
-        """Return the form in CONFIG entries and state files."""
+        """Encode in the format of CONFIG entries and state files."""
         consumers = {"consumers": dict(self.consumers)} if self.consumers else {}
         if self.old is not None:
             return {"old": list(self.old), "new": list(self.peers), **consumers}
         return {"peers": list(self.peers), **consumers} if consumers else list(self.peers)
 
     def joint_with(self, peers: PeerList) -> ClusterConfiguration:
-        """Return the joint configuration for a change to ``peers``. Raises ValueError like `from_value`."""
+        """Return the joint configuration for a change to ``peers``. Raise ValueError if it is invalid."""
         joint = ClusterConfiguration(_check_peers(peers), self.peers, self.consumers)
-        joint.check_urls()
+        old = dict(self.peers)
+        for peer_id, url in joint.peers:
+            # A URL may change only to add or rotate a key, which is part of it ("?key=...").
+            if old.get(peer_id, url) != url and "?" not in url:
+                raise ValueError(f"peer {peer_id!r} has two URLs: {old[peer_id]} and {url}")
         return joint
 
     def with_consumer(self, name: str, index: int | None) -> ClusterConfiguration:
-        """Return this configuration with another index for a consumer, or without the consumer if that is None."""
+        """Return a copy with a consumer's index set, or with the consumer removed if ``index`` is None."""
         others = {other: at for other, at in self.consumers if other != name}
         consumers = others if index is None else {**others, name: index}
         return replace(self, consumers=tuple(sorted(consumers.items())))
@@ -107,17 +108,17 @@ class ClusterConfiguration:
 
     @property
     def is_joint(self) -> bool:
-        """Whether a change is in progress, so that decisions need a majority of both lists."""
+        """Whether this is a joint configuration, in which a quorum requires a majority of both lists."""
         return self.old is not None
 
     @cached_property
     def urls(self) -> dict[str, str]:
-        """The urls of the peers in both lists, by id. The new list counts if they differ."""
+        """URLs of the peers in both lists, by id. The new list takes precedence."""
         return dict((self.old or ()) + self.peers)
 
     @cached_property
     def voters(self) -> tuple[frozenset[str], ...]:
-        """The sets of peer ids. A decision needs a majority of each."""
+        """The sets of voter ids. A quorum requires a majority of each."""
         lists = (self.peers,) if self.old is None else (self.old, self.peers)
         return tuple(frozenset(peer_id for peer_id, _ in peers) for peers in lists)
 
@@ -126,20 +127,17 @@ class ClusterConfiguration:
 
 
 class ConfigurationHistory:
-    """The configurations in the log, by rising index, starting with a base that is never truncated."""
+    """The configurations in the log, in index order, starting with a base that is never truncated."""
 
     def __init__(
-        self,
-        base: ClusterConfiguration,
-        base_index: int = 0,
-        later: Iterable[tuple[int, ClusterConfiguration]] = (),
+        self, base: ClusterConfiguration, base_index: int = 0, later: Sequence[tuple[int, ClusterConfiguration]] = ()
     ) -> None:
         self._stack: list[tuple[int, ClusterConfiguration]] = [(base_index, base)]
-        #: The configuration in use.
+        #: The active configuration.
         self.current = base
         #: The index of its entry, or of the base.
         self.current_index = base_index
-        self.append(list(later))
+        self.append(later)
 
     def __iter__(self) -> Iterator[tuple[int, ClusterConfiguration]]:
         return iter(self._stack)
@@ -156,7 +154,7 @@ class ConfigurationHistory:
 
     @property
     def change_index(self) -> int:
-        """The index at which the latest change began: that of its joint configuration, if it is still known."""
+        """The index at which the latest change began: that of its joint configuration, unless compacted."""
         for index, configuration in reversed(self._stack):
             if configuration.is_joint:
                 return index
@@ -172,7 +170,7 @@ class ConfigurationHistory:
         return bool(later)
 
     def truncate_after(self, index: int) -> bool:
-        """Forget the configurations above ``index``. Return whether there were any."""
+        """Remove the configurations after ``index``. Return whether there were any."""
         kept = max(1, sum(1 for at, _ in self._stack if at <= index))
         if kept == len(self._stack):
             return False
@@ -182,8 +180,5 @@ class ConfigurationHistory:
 
     def compact(self, index: int) -> None:
         """Make the last configuration at or below ``index`` the base. ``index`` must be committed."""
-        if len(self._stack) == 1:
-            return
-        below = sum(1 for at, _ in self._stack if at <= index)
-        if below > 1:
-            del self._stack[: below - 1]
+        while len(self._stack) > 1 and self._stack[1][0] <= index:
+            del self._stack[0]

@@ -1,7 +1,7 @@
-"""The term of each log entry, which is all that the core needs to know about the log.
+"""The terms of the log entries, which are all that the core needs from the log.
 
-Terms never decrease along the log (section 5.3), so only the index at which each term begins is stored. That takes a
-few numbers, even for a log of millions of entries.
+Terms never decrease along the log (Raft paper, §5.3), so they are run-length encoded: only the first index of each term
+is stored. Even a log with millions of entries takes just a few numbers.
 """
 
 from __future__ import annotations
@@ -23,12 +23,7 @@ class LogTerms:
         last_index: int | None = None,
         runs: Iterable[tuple[int, int]] = (),
     ) -> None:
-        self.snapshot_index = snapshot_index
-        self.snapshot_term = snapshot_term
-        # Where each term begins, if that is after the snapshot. The entries before have the snapshot's term.
-        self._firsts: list[int] = []
-        self._terms: list[int] = []
-        self.last_index = snapshot_index
+        self.reset(snapshot_index, snapshot_term)
         self.append(snapshot_index if last_index is None else last_index, runs)
 
     @property
@@ -42,7 +37,7 @@ class LogTerms:
         return self._terms[-1] if self._terms else self.snapshot_term
 
     def term_at(self, index: int) -> int | None:
-        """Return the term at an index, or None if it is below the snapshot's index or above the last index."""
+        """Return the term at an index, or None if it is before the snapshot's index or after the last index."""
         if not self.snapshot_index <= index <= self.last_index:
             return None
         run = bisect_right(self._firsts, index) - 1
@@ -54,7 +49,7 @@ class LogTerms:
         return self._firsts[run] if run >= 0 else self.snapshot_index
 
     def append(self, last_index: int, runs: Iterable[tuple[int, int]]) -> None:
-        """Add entries up to ``last_index``. ``runs`` has their terms, in the form of `EntryBatch.term_runs`."""
+        """Append entries up to ``last_index``. ``runs`` gives their terms, as in `EntryBatch.term_runs`."""
         for position, (index, term) in enumerate(runs):
             if position == 0 and index != self.last_index + 1:
                 raise InvariantError(f"an entry at index {index} cannot follow the last one, {self.last_index}")
@@ -68,33 +63,34 @@ class LogTerms:
     def truncate_after(self, index: int) -> None:
         """Remove the entries above ``index``."""
         if not self.snapshot_index <= index <= self.last_index:
-            raise InvariantError(
-                f"cannot truncate after {index}, outside of {self.snapshot_index} to {self.last_index}"
-            )
+            raise InvariantError(f"cannot truncate after {index}, outside {self.snapshot_index} to {self.last_index}")
         kept = bisect_right(self._firsts, index)
         del self._firsts[kept:], self._terms[kept:]
         self.last_index = index
 
     def compact(self, index: int) -> None:
-        """Remove the entries up to ``index``, which the snapshot now contains."""
+        """Remove the entries up to ``index``, which a snapshot now covers."""
         term = self.term_at(index)
         if term is None:
-            raise InvariantError(f"cannot compact up to {index}, outside of {self.snapshot_index} to {self.last_index}")
+            raise InvariantError(f"cannot compact up to {index}, outside {self.snapshot_index} to {self.last_index}")
         run = bisect_right(self._firsts, index)
         del self._firsts[:run], self._terms[:run]
         self.snapshot_index, self.snapshot_term = index, term
 
     def reset(self, snapshot_index: int, snapshot_term: int) -> None:
         """Replace the whole log with a snapshot."""
-        self.snapshot_index, self.snapshot_term = snapshot_index, snapshot_term
-        self.last_index = snapshot_index
-        self._firsts, self._terms = [], []
+        self.snapshot_index: int = snapshot_index
+        self.snapshot_term: int = snapshot_term
+        self.last_index: int = snapshot_index
+        # The first index of each term that starts after the snapshot. Earlier entries have the snapshot's term.
+        self._firsts: list[int] = []
+        self._terms: list[int] = []
 
     def find_conflict(self, runs: Iterable[tuple[int, int]], last_index: int) -> int | None:
-        """Return the first index at which both logs have an entry and the terms differ (section 5.3), or None.
+        """Return the first index at which both logs have entries with different terms (§5.3), or None.
 
-        ``runs`` has the terms of the other log's entries, which end at ``last_index``. Entries at or below the
-        snapshot's index are not compared.
+        ``runs`` gives the terms of the other log's entries, which end at ``last_index``. Entries covered by the
+        snapshot are not compared.
         """
         others = list(runs)
         for position, (first, term) in enumerate(others):

@@ -1,7 +1,7 @@
-"""The messages between peers in decoded form, and the core's instructions to its host.
+"""Decoded peer messages, and the core's instructions to its host.
 
-`zmqraft.protocol` encodes the messages. The core never sees the bytes of log entries. It handles batches of them
-through the interface `Entries`.
+`zmqraft.protocol` implements the wire format. The core never sees the payload of log entries: it handles batches
+through the `Entries` interface.
 """
 
 from __future__ import annotations
@@ -9,14 +9,13 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
-if TYPE_CHECKING:
-    from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.core.configuration import ClusterConfiguration
 
 
 class Entries(Protocol):
-    """Consecutive log entries, as the core sees them. `zmqraft.protocol.EntryBatch` implements this."""
+    """A batch of consecutive log entries. `zmqraft.protocol.EntryBatch` implements this."""
 
     def __len__(self) -> int: ...
 
@@ -36,22 +35,22 @@ class Entries(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """A candidate asks for a vote (section 5.2), or in a pre-vote, whether it would get one (thesis 9.6)."""
+    """A candidate's request for a vote (§5.2) or a pre-vote (thesis §9.6)."""
 
     candidate_id: str
     term: int
     last_index: int
     last_term: int
     is_pre_vote: bool = False
-    #: Why there is an election, for operators.
+    #: Human-readable cause of the election.
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """The reply to `RequestVote`.
+    """The response to `RequestVote`.
 
-    A refusal with a lower term than the candidate's means that the voter still hears a leader.
+    A rejection with a term below the candidate's means that the voter is in a leader lease.
     """
 
     term: int
@@ -60,9 +59,9 @@ class VoteReply:
 
 @dataclass(frozen=True, slots=True)
 class AppendEntries:
-    """A leader's entries, or its heartbeat (section 5.3).
+    """A leader's entries or heartbeat (§5.3).
 
-    ``configurations`` has the decoded CONFIG entries among ``entries``, as (index, configuration), by rising index.
+    ``configurations`` holds the decoded CONFIG entries among ``entries``, as (index, configuration) in log order.
     """
 
     leader_id: str
@@ -76,7 +75,7 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """The reply to `AppendEntries`. After a failure, the leader continues at ``conflict_index``, if there is one."""
+    """The response to `AppendEntries`. After a rejection, the leader retries at ``conflict_index``, if given."""
 
     term: int
     success: bool
@@ -84,9 +83,12 @@ class AppendReply:
 
 
 class SnapshotReply(enum.Enum):
-    """What a peer does with a snapshot chunk.
+    """A peer's verdict on a snapshot chunk.
 
-    STALE: the chunk has an old term. HAVE: the peer does not need the snapshot. WANTED: it does.
+    Attributes:
+        STALE: The chunk is from an earlier term.
+        NOT_NEEDED: The peer has already committed the entries in the snapshot.
+        NEEDED: The peer must install the snapshot.
     """
 
     STALE = "stale"
@@ -96,7 +98,7 @@ class SnapshotReply(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class CommitNotice:
-    """A leader's commit index without entries, for peers that understand it. Our own message; no reply."""
+    """A leader's commit index without entries. This is a zmqraft extension, and has no response."""
 
     leader_id: str
     term: int
@@ -120,15 +122,15 @@ class SendAppend:
 
 @dataclass(frozen=True, slots=True)
 class SendSnapshot:
-    """Send the next chunk of a snapshot, because the log no longer contains the entries that the peer needs.
+    """Send the next snapshot chunk, because the entries that the peer needs have been compacted.
 
-    If no snapshot is on its way to the peer, start with the newest one.
+    If no transfer to the peer is in progress, start one with the latest snapshot.
     """
 
     term: int
 
 
-#: A vote request may be sent once the term and the vote are durable. A notice may get lost.
+#: A vote request may be sent once the term and the vote are durable. A notice may be lost.
 ToPeer: TypeAlias = "RequestVote | SendAppend | CommitNotice | SendSnapshot"
 
 

@@ -1,11 +1,14 @@
-"""Majorities of one list of voters, or of both lists of a joint configuration (section 6 of the paper).
+"""Majority and joint quorums (Raft paper, §6).
 
-The functions need no Raft state, so that tests can compare them with a simple oracle.
+These functions are independent of Raft's state, so tests can compare them with a brute-force oracle.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import TypeVar
+
+_Number = TypeVar("_Number", int, float)
 
 
 def is_quorum(ids: Collection[str], voters: Sequence[frozenset[str]]) -> bool:
@@ -13,10 +16,9 @@ def is_quorum(ids: Collection[str], voters: Sequence[frozenset[str]]) -> bool:
     return all(2 * sum(1 for voter in group if voter in ids) > len(group) for group in voters)
 
 
-def committed_index(match: Mapping[str, int], voters: Sequence[frozenset[str]]) -> int:
-    """Return the highest index that a majority of each set of voters has. Voters missing in ``match`` count as 0."""
-    committed: list[int] = []
-    for group in voters:
-        held = sorted([match.get(voter, 0) for voter in group], reverse=True)
-        committed.append(held[len(group) // 2])
-    return min(committed)
+def quorum_value(values: Mapping[str, _Number], voters: Sequence[frozenset[str]]) -> _Number:
+    """Return the highest value that a majority of each set of voters has reached. Missing voters count as 0.
+
+    Applied to match indexes, this is the highest index that is replicated on a quorum.
+    """
+    return min([sorted([values.get(voter, 0) for voter in group])[(len(group) - 1) // 2] for group in voters])

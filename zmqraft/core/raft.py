@@ -1,36 +1,36 @@
-"""The Raft algorithm as a state machine: elections, replication and commitment.
+"""The Raft consensus algorithm as a deterministic state machine: leader election, log replication and commitment.
 
-The paper is "In Search of an Understandable Consensus Algorithm (extended version)" by Ongaro and Ousterhout. Section
-and figure numbers refer to it; "thesis" is Ongaro's dissertation. The host program passes in the time as ``now``
-(monotonic, in seconds) and a source of random numbers, so the same inputs always give the same outputs.
+Section (§) and figure numbers refer to "In Search of an Understandable Consensus Algorithm (extended version)" by
+Ongaro and Ousterhout; "thesis" is Ongaro's dissertation. `Raft` performs no I/O. The host supplies the time (``now``,
+monotonic, in seconds) and the source of randomness, so equal inputs always produce equal outputs.
 
-After any number of inputs (`step_*`, `propose`, `tick`), the host must do the following, in this order:
+After any number of inputs (``step_*``, `Raft.propose`, `Raft.tick`), the host must, in this order:
 
-1. Store `current_term` and `voted_for` durably, if they changed.
-2. Apply `take_log_effects` to the log, in order.
-3. Sync the log, then call `log_synced`.
-4. Send replies and vote requests. They state terms, votes and matches, which must be on disk first.
-5. Apply the entries up to `commit_index` to the state machine.
+1. Persist `Raft.current_term` and `Raft.voted_for`, if they have changed.
+2. Apply `Raft.take_log_effects` to the log, in order.
+3. Sync the log, then call `Raft.log_synced`.
+4. Send replies and vote requests. They carry terms, votes and match indexes, which must be durable first.
+5. Apply the entries up to `Raft.commit_index` to the state machine.
 
-A leader may send the messages from `message_to` as soon as its term is durable (step 1), so that entries travel while
-it writes them. Steps 1 to 3 may be skipped if there is nothing to store. A crash between any two steps is safe, because
-no message has left that states more than what is on disk. If one of the steps 1 to 3 fails, the host must stop without
-sending anything.
+A leader may send the messages from `Raft.message_to` as soon as its term is durable (step 1), so that it replicates
+entries in parallel with writing them (thesis §10.2.1). Steps 1 to 3 may be skipped if there is nothing to persist. A
+crash between any two steps is safe, because no message has acknowledged state that is not durable. If any of steps 1 to
+3 fails, the host must stop without sending anything.
 
-`become_*` changes the role. `step_*` handles a message and returns the reply. `maybe_*` returns whether it did
-anything.
+By convention, ``become_*`` changes the role, ``step_*`` handles a message and returns the reply, and ``maybe_*``
+returns whether it had any effect.
 
-Elections begin with a pre-vote (thesis 9.6): a peer that hears no leader asks the others whether they would vote for
-it, and starts a new term only if a majority would. Two more rules make sure that a leader is elected whenever a
-majority of the newest configuration is up:
+Elections begin with a pre-vote (thesis §9.6): a peer whose election timeout expires increments its term only after a
+quorum has indicated that it would grant the vote. Two further rules guarantee that a leader is elected whenever a
+quorum of the latest configuration is available:
 
-- Only the log decides who gets a vote. The voter's configuration may be outdated, so the candidate need not be in it.
-- A peer that refuses a pre-vote because its own log is newer stands for election itself, at once.
+- Votes depend only on the candidate's log, not on its membership, because the voter's configuration may be stale.
+- A peer that rejects a pre-vote because its own log is more up-to-date immediately campaigns itself.
 
-So the peer with the newest log becomes a candidate, and every peer may vote for it. No other peer can disturb it with a
-higher term, because none would win a pre-vote. Safety does not depend on any of this. A pre-vote promises nothing and
-changes nothing on disk. A leader still needs the votes of a majority of its own configuration in a single term. Each
-voter votes once per term, and only for a log that is at least as new as its own (sections 5.2 and 5.4.1).
+Thus the peer with the most up-to-date log becomes a candidate, and every peer may vote for it. No other peer can
+disrupt it with a higher term, because none would win a pre-vote. These rules affect only liveness: a pre-vote is not
+binding and changes no durable state. A leader still needs votes from a quorum of its own configuration in a single
+term, and each peer votes at most once per term, for a log that is at least as up-to-date as its own (§5.2, §5.4.1).
 """
 
 from __future__ import annotations
@@ -62,30 +62,27 @@ from zmqraft.core.messages import (
     VoteReply,
 )
 from zmqraft.core.progress import Progress, ProgressState
-from zmqraft.core.quorum import committed_index, is_quorum
+from zmqraft.core.quorum import is_quorum, quorum_value
 from zmqraft.errors import InvariantError
-
-__all__ = ["Raft", "Role", "Timing"]
 
 logger = logging.getLogger(__name__)
 
-#: A leader keeps sending the log to a removed peer for this many maximum election timeouts, or until the peer knows
-#: that it was removed.
+#: A leader replicates to a removed peer until it has learned of its removal, for at most this many maximum election
+#: timeouts.
 _LEAVING_TIMEOUTS = 10
 
-#: A peer gives the others more time for this many seconds after it has noticed that they need it, and at most this many
-#: maximum election timeouts more.
+#: Lifetime of `Raft.disk_allowance` in seconds, and its upper bound in maximum election timeouts.
 _ALLOWANCE_TTL = 30.0
 _ALLOWANCE_TIMEOUTS = 10
 
-#: Heartbeats are due at multiples of their interval divided by this number, so that one wake-up serves all peers.
+#: Heartbeats are aligned to a grid with this many points per interval, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
 
 
 class Role(enum.Enum):
-    """The role of a peer (section 5.1).
+    """The role of a peer (§5.1).
 
-    A learner is not a member of its own configuration, or is not admitted yet. zmq-raft calls this role "client".
+    A learner is a peer that is not in its own configuration, or is not admitted yet. zmq-raft calls this role "client".
     """
 
     FOLLOWER = "follower"
@@ -94,15 +91,21 @@ class Role(enum.Enum):
     LEARNER = "client"
 
 
-#: Looked up on every message, and Python 3.11 is slow to find a member of an enumeration.
+#: Cached because it is checked for every message, and enum member lookup is slow in Python 3.11.
 _LEADER: Final = Role.LEADER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """Timing of the protocol, in seconds.
+    """Protocol timing, in seconds.
 
-    Each election timeout is random, from ``election_min`` to ``election_max``.
+    Attributes:
+        election_min: Lower bound of the randomized election timeout, and the duration of the leader lease.
+        election_max: Upper bound of the randomized election timeout.
+        election_start_extra: Added to the first election timeout, so that an existing leader has time to connect.
+        heartbeat: Interval between heartbeats.
+        commit_notice: How long a new commit index waits to be piggybacked on an append before it is sent by itself.
+        vote_retry: Delay before a rejected vote request is retried.
     """
 
     election_min: float = 0.2
@@ -114,11 +117,11 @@ class Timing:
 
 
 class Raft:
-    """One peer's view of the cluster.
+    """The Raft state of one peer.
 
-    These always hold: ``synced_index <= log.last_index`` and ``commit_index <= log.last_index``. The term and the
-    commit index never go back, and neither does a match index within a term. `leader_id` is the leader of the current
-    term, or None.
+    Invariants: ``synced_index <= log.last_index`` and ``commit_index <= log.last_index``. The term and the commit index
+    never decrease, and neither does a match index within a term. `leader_id` is the leader of the current term, or
+    None.
     """
 
     def __init__(
@@ -138,9 +141,7 @@ class Raft:
         is_admitted: bool = True,
     ) -> None:
         if not log.snapshot_index <= commit_index <= log.last_index:
-            raise InvariantError(
-                f"the commit index {commit_index} is outside of the log, {log.snapshot_index} to {log.last_index}"
-            )
+            raise InvariantError(f"commit index {commit_index} is outside [{log.snapshot_index}, {log.last_index}]")
         if current_term < log.last_term:
             raise InvariantError(f"current term {current_term} is below the log's last term {log.last_term}")
         self.id = peer_id
@@ -149,123 +150,121 @@ class Raft:
         self.current_term = current_term
         self.voted_for = voted_for
         self.commit_index = commit_index
-        #: The last index that is on disk.
+        #: The highest index that is durable on this peer.
         self.synced_index = log.last_index
-        self.role = Role.FOLLOWER
         self.leader_id: str | None = None
-        #: The leader according to other peers, for a peer that is not a member and so hears from no leader. Only
-        #: clients are told.
+        #: The leader as reported by other peers. No leader contacts a learner, so it redirects clients by this hint.
         self.leader_hint: str | None = None
-        #: Why there is this leader, or none, in words for operators. A candidate's reason becomes that of the leader.
+        #: Human-readable cause of the last leader change. A candidate's reason carries over when it becomes leader.
         self.reason = self._unknown_reason
-        # The last vote request of each member: its term and reason.
-        self._requests: dict[str, tuple[int, str]] = {}
-        #: False after a snapshot that came without its configuration (see `snapshot_installed`). Such a peer does not
-        #: stand for election.
+        # The term and reason of each member's last vote request.
+        self._vote_requests: dict[str, tuple[int, str]] = {}
+        #: False after installing a snapshot without a configuration; see `snapshot_installed`. Such a peer does not
+        #: campaign.
         self.is_configuration_known = is_configuration_known
-        #: False while this peer may have forgotten votes and acknowledgments; see `admit`. Until then, the host must
-        #: not pass in the requests of leaders and candidates.
+        #: False while this peer may have lost votes and acknowledged entries; see `admit`. Until then, the host must
+        #: not pass in requests from leaders or candidates.
         self.is_admitted = is_admitted
-        #: The ids of the peers that any change, committed or not, has ever removed. The host stores and extends this.
+        self.role = self._passive_role
+        #: Ids of all peers ever removed by a configuration change, committed or not. The host persists and extends
+        #: this.
         self.removed: set[str] = set()
         self._note_removals(configurations)
-        #: What a leader knows about each follower. That includes removed peers that do not know of their removal yet.
-        #: A new role, term or member gets new objects, so nothing old is ever left in them.
+        #: The leader's replication state for each follower, including those in `leaving`. It is recreated on every
+        #: change of role or term, and when a member is added again, so it is never stale.
         self.progress: dict[str, Progress] = {}
-        # The number of the newest read, and whether an append was sent since it arrived; see `begin_read`.
+        # The sequence number of the latest read, and whether an append has been sent since; see `begin_read`.
         self._newest_read = 0
         self._is_read_sent = True
         self._timing = timing or Timing()
         self._random = random
         self._prevent_spiral_elections = prevent_spiral_elections
         self._effects: list[LogEffect] = []
-        # The last index up to which the log is known to match the current leader's.
+        # The highest index at which the log is known to match the current leader's.
         self._verified_index = 0
-        #: When this peer last heard from a leader.
+        #: When this peer last received a message from a leader.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
-        # A leader has a majority at least until this time, so it need not check earlier.
+        # The leader's quorum is known to be active until this time, so CheckQuorum need not run earlier.
         self._quorum_until = now
-        #: How much longer than usual to wait for other peers, in seconds, because disks are slow.
+        #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.disk_allowance = 0.0
         self._allowance_expires_at = math.inf
-        #: Whether the last write took so long that the next one may cost a leader its followers.
+        #: Whether the last write was so slow that another blocking one could trigger an election.
         self.has_slow_disk = False
-        # When `note_stall` last gave the others more time.
+        # When `note_stall` last extended the timeouts.
         self._stalled_at = -math.inf
-        #: Whether this candidate is still in the pre-vote, before it starts a new term.
+        #: Whether this candidate is in the pre-vote phase, and has not incremented its term yet.
         self.in_pre_vote = False
-        # The current election of a candidate: the peers that vote for it, and when to ask each of the others (again).
+        # The votes granted in the current election, and when to retry each request (infinity while it is in flight).
         self._votes: set[str] = set()
-        self._ask_at: dict[str, float] = {}
-        # The peers that have refused to vote in the current election, and have not agreed since.
+        self._vote_retry_at: dict[str, float] = {}
+        # The peers whose latest response in the current election was a rejection.
         self._rejected_by: set[str] = set()
-        # When the current election began, or each peer was last asked in it, and how long the last vote took.
-        self._asked_at: dict[str, float] = {}
+        # When each vote request was sent, and the round-trip time of the last granted vote.
+        self._vote_sent_at: dict[str, float] = {}
         self._vote_latency = 0.0
-        # The highest term in a reply to a pre-vote.
+        # The highest term seen in a pre-vote response.
         self._highest_term = 0
         self._draw_timeout()
         self._restart_election_timer(now)
         self._election_at += self._timing.election_start_extra
-        if self._passive_role is Role.LEARNER:
-            self.role = Role.LEARNER
-        elif set(self.configuration.urls) == {peer_id} and is_configuration_known:
+        if set(self.configuration.urls) == {peer_id} and is_admitted and is_configuration_known:
             self.become_candidate(now, f"{peer_id} is the only member")
 
     # --- state ------------------------------------------------------------------------------------------------------
 
     @property
     def configuration(self) -> ClusterConfiguration:
-        """The configuration in use: the last one in the log, committed or not (section 6)."""
+        """The active configuration: the latest one in the log, committed or not (§6)."""
         return self.configurations.current
 
     @property
     def is_leader(self) -> bool:
-        """Whether this peer leads in the current term."""
+        """Whether this peer is the leader of the current term."""
         return self.role is _LEADER
 
     @property
     def has_committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.
 
-        Only then does a leader know which entries are committed (sections 5.4.2 and 8).
+        Until then, a new leader's commit index may lag behind its predecessor's (§5.4.2, §8).
         """
         return self.log.term_at(self.commit_index) == self.current_term
 
     @property
     def known_leader_id(self) -> str | None:
-        """The leader that clients are referred to."""
+        """The leader to which clients are redirected."""
         return self.leader_hint if self.leader_id is None and self.role is Role.LEARNER else self.leader_id
 
     @property
     def leaving(self) -> dict[str, str]:
-        """The urls of the removed peers that do not know of their removal yet, by id."""
+        """URLs of the removed peers that have not learned of their removal yet, by id."""
         return {peer_id: each.url for peer_id, each in self.progress.items() if each.leaves_at < math.inf}
 
     @property
     def peer_urls(self) -> dict[str, str]:
-        """The url of every other peer that this one may have to send to, by id."""
+        """URLs of all other peers that this one may need to contact, by id."""
         urls = self.leaving | self.configuration.urls
         urls.pop(self.id, None)
         return urls
 
     @property
     def is_changing(self) -> bool:
-        """Whether a membership change is in progress. The next one has to wait for it (section 6)."""
+        """Whether a configuration change is in progress. Only one may be at a time (§6)."""
         return self.configuration.is_joint or self.configurations.current_index > self.commit_index
 
     @property
     def needs_final_configuration(self) -> bool:
-        """Whether this leader must now propose the final configuration, because the joint one is committed.
+        """Whether this leader must propose the final configuration, because the joint one is committed.
 
-        This is also true if a previous leader began the change.
+        This includes changes begun by a previous leader.
         """
         return self.is_leader and self.configuration.is_joint and self.configurations.current_index <= self.commit_index
 
     @property
     def is_removed(self) -> bool:
-        """Whether this leader must step down, because a committed configuration does not contain it (section 6)."""
+        """Whether this leader must step down, because a committed configuration excludes it (§6)."""
         return self.is_leader and self.id not in self.configuration and not self.is_changing
 
     @property
@@ -278,10 +277,10 @@ class Raft:
 
     @property
     def _can_campaign(self) -> bool:
-        """Whether this peer may stand for election.
+        """Whether this peer may start an election.
 
-        Members may. So may a peer whose removal may not be committed yet: it may have the only copy of that entry, and
-        then it cannot vote for the other peers, because their logs are older (thesis 4.2.2).
+        Members may, and so may a peer whose removal is not known to be committed. It may hold the only copy of that
+        entry, in which case it cannot vote for any other peer, because their logs are behind (thesis §4.2.2).
         """
         if not self.is_configuration_known:
             return False
@@ -291,32 +290,30 @@ class Raft:
         return previous is not None and self.id in previous and self.configurations.current_index > self.commit_index
 
     def _draw_timeout(self) -> None:
-        """Draw another election timeout. It stays the same until it runs out, or there is another leader."""
+        """Pick a new randomized election timeout. It is kept until it expires or the leader changes."""
         self._timeout = self._random.uniform(self._timing.election_min, self._timing.election_max)
         if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self._timing.vote_retry:
-            # Votes need a round trip, and split again unless timeouts differ by more than that (thesis 9.2).
+            # Split votes recur unless the timeouts differ by more than the round-trip time (thesis §9.2).
             self._timeout += self._vote_latency * self._random.uniform(1, 4)
 
     def _restart_election_timer(self, now: float) -> None:
         self._election_at = now + self._timeout + self.disk_allowance
 
     def _in_leader_lease(self, now: float) -> bool:
-        """Whether this peer heard a leader within the minimum election timeout (end of section 6; thesis 4.2.3).
+        """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
 
-        A leader counts as heard while a majority answers it.
+        If so, this peer rejects vote requests. The leader itself counts as active while a quorum responds to it.
         """
         if self.is_leader:
-            since = now - self._timing.election_min - self.disk_allowance
-            answering = {peer_id for peer_id, each in self.progress.items() if each.last_contact >= since}
-            return is_quorum(answering | {self.id}, self.configuration.voters)
+            return self._quorum_contact_at(now) >= now - self._timing.election_min - self.disk_allowance
         return self.leader_id is not None and now - self.leader_contact_at < self._timing.election_min
 
     # --- roles ------------------------------------------------------------------------------------------------------
 
     def admit(self, term: int, configuration: ClusterConfiguration, now: float) -> None:
-        """Let a peer that has started without data take part, but vote only in terms after ``term``.
+        """Admit a peer that started without data. It may vote only in terms after ``term``.
 
-        ``configuration`` counts unless the log has one: the first members of a cluster are in no entry.
+        ``configuration`` applies unless the log contains one, because no entry records the initial members.
         """
         self.is_admitted = True
         if self.configurations.current_index == 0:
@@ -327,9 +324,9 @@ class Raft:
         self._restart_election_timer(now)
 
     def become_follower(self, term: int, now: float, reason: str) -> None:
-        """Become a follower, without a leader, in ``term``. It must not be below the current term.
+        """Become a follower in ``term``, with no known leader. The term must not decrease.
 
-        A new term starts without a vote. Within the same term, the vote stays.
+        The vote is reset in a new term, and kept within the same term.
         """
         if term < self.current_term:
             raise InvariantError(f"term {term} is below the current term {self.current_term}")
@@ -346,18 +343,17 @@ class Raft:
         self.progress = {}
 
     def become_pre_candidate(self, now: float, reason: str) -> None:
-        """Ask the other peers whether they would vote for this one, in the highest known term (thesis 9.6)."""
+        """Start a pre-vote in the highest known term (thesis §9.6)."""
         if self._highest_term > self.current_term:
             self.become_follower(self._highest_term, now, reason)
-        # Requests of the previous attempt that are still unanswered count for this one. The host repeats them by
-        # itself.
-        is_repeated = self.role is Role.CANDIDATE and self.in_pre_vote
-        asked = {peer_id: at for peer_id, at in self._ask_at.items() if is_repeated and at == math.inf}
+        # Requests still in flight from the previous pre-vote count for this one. The host retransmits them.
+        is_retry = self.role is Role.CANDIDATE and self.in_pre_vote
+        in_flight = {peer_id: at for peer_id, at in self._vote_retry_at.items() if is_retry and at == math.inf}
         self.in_pre_vote = True
-        self._begin_election(now, asked, reason)
+        self._begin_election(now, in_flight, reason)
 
     def become_candidate(self, now: float, reason: str) -> None:
-        """Start an election in the next term: vote for itself and ask the others for their votes (section 5.2)."""
+        """Start an election: increment the term, vote for self, and request votes from the other peers (§5.2)."""
         self.in_pre_vote = False
         self.current_term = max(self.current_term, self._highest_term) + 1
         self.voted_for = self.id
@@ -365,33 +361,32 @@ class Raft:
         self._verified_index = 0
         self._begin_election(now, {}, reason)
 
-    def _begin_election(self, now: float, asked: dict[str, float], reason: str) -> None:
+    def _begin_election(self, now: float, in_flight: dict[str, float], reason: str) -> None:
         self.role = Role.CANDIDATE
         self.leader_id = None
         self.reason = reason
         self.progress = {}
         self._votes = {self.id}
         self._rejected_by = set()
-        self._ask_at = asked
-        self._asked_at = dict.fromkeys(asked, now)
+        self._vote_retry_at = in_flight
+        self._vote_sent_at = dict.fromkeys(in_flight, now)
         self._draw_timeout()
         self._restart_election_timer(now)
         self._count_votes(now)
 
     def _count_votes(self, now: float) -> None:
-        """Go on to the next stage if a majority votes for this candidate."""
+        """Advance from pre-candidate to candidate, or from candidate to leader, once a quorum has granted its vote."""
         if not is_quorum(self._votes, self.configuration.voters):
             return
-        if not self.in_pre_vote:
-            self.become_leader(now)
-        else:
+        if self.in_pre_vote:
             self.become_candidate(now, self.reason)
+        else:
+            self.become_leader(now)
 
     def become_leader(self, now: float) -> None:
-        """Become the leader of the current term, and append a CHECKPOINT entry.
+        """Become the leader of the current term, and append a CHECKPOINT (no-op) entry.
 
-        Once that entry is committed, so are all entries of older terms (section 5.4.2), and reads can be answered
-        (section 8).
+        Committing that entry commits all entries of earlier terms (§5.4.2), and allows reads to be served (§8).
         """
         if self.role is not Role.CANDIDATE:
             raise InvariantError(f"a {self.role.value} cannot become leader")
@@ -405,22 +400,21 @@ class Raft:
         self.log.append(index, [(index, self.current_term)])
 
     def _add_progress(self, now: float) -> None:
-        """Start to replicate to the members that are not in `progress` yet."""
+        """Start replicating to the members that are not in `progress` yet."""
         for peer_id, url in self.configuration.urls.items():
             if peer_id != self.id and peer_id not in self.progress:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
         self._quorum_until = max(self._renew_quorum(now), now + self._timing.vote_retry)
 
     def _update_progress(self, now: float) -> None:
-        """Follow a leader's new configuration.
+        """Update the leader's `progress` for a new configuration.
 
-        Removed peers keep getting the log until they have the entry that removed them. Otherwise they would keep
-        standing for election. They count for no majority.
+        Replication to removed peers continues until they have the entry that removes them, because they would otherwise
+        keep campaigning. They do not count toward any quorum.
         """
         for peer_id in self.leaving:
             if peer_id in self.configuration:
-                # This peer is a member again, perhaps with an empty disk, so what was known of its log no longer
-                # counts.
+                # The peer was added again, possibly with an empty disk, so its match index is no longer valid.
                 del self.progress[peer_id]
         self._add_progress(now)
         for peer_id, progress in self.progress.items():
@@ -428,22 +422,22 @@ class Raft:
             if peer_id not in self.configuration:
                 progress.leaves_at = now + _LEAVING_TIMEOUTS * self._timing.election_max
 
-    # --- time -------------------------------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Do what is due: start an election, or step down if no majority answers this leader (check quorum)."""
+        """Handle expired timers: start an election, or step down if the leader has lost its quorum (CheckQuorum)."""
         if now >= self._allowance_expires_at:
             self.disk_allowance, self._allowance_expires_at = 0.0, math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._renew_quorum(now):
-                logger.warning("%s: no majority answers; stepping down in term %d", self.id, self.current_term)
+                logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
                 silence_ms = (now - self._quorum_contact_at(now)) * 1000
                 self.step_down(now, f"no majority has answered {self.id} for {silence_ms:.0f} ms")
             for peer_id in [peer_id for peer_id, each in self.progress.items() if now >= each.leaves_at]:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self._election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
-                # The others may be storing their votes.
+                # The election timed out without a rejection, so the voters may still be persisting their votes.
                 self._extend_timeouts(2 * self.disk_allowance or self._timing.election_max, now)
             self._draw_timeout()
             self._restart_election_timer(now)
@@ -458,24 +452,24 @@ class Raft:
 
     @property
     def tick_at(self) -> float:
-        """When `tick` is due, except to forget removed peers."""
+        """When `tick` is next due, not counting the expiry of removed peers."""
         if self.is_leader:
-            # Check a little early, when a heartbeat is due anyway. That saves a wake-up between two heartbeats.
+            # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
             return min(self._quorum_until - 2 * self._timing.heartbeat, self._allowance_expires_at)
         return min(math.inf if self.role is Role.LEARNER else self._election_at, self._allowance_expires_at)
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
-            return self.reason  # nobody has won yet
+            return self.reason  # The previous election had no winner.
         if self.leader_id is None or self.leader_contact_at == -math.inf:
             return "there was no leader"
         return f"no heartbeat from {self.leader_id} for {(now - self.leader_contact_at) * 1000:.0f} ms"
 
     def note_stall(self, now: float) -> None:
-        """Note that this peer could not act in time, perhaps because the whole machine was busy.
+        """Record that this peer was stalled, for example by an overloaded machine. Step received messages first.
 
-        The others may have spoken without being heard yet, or had nothing to answer. So they get another election
-        timeout, but only one until this peer hears from them.
+        After a stall, silence does not imply failure: messages may be delayed, or the other peers had nothing to
+        respond to. They get one more election timeout, but only once until the next contact.
         """
         if self.last_contact(now) > self._stalled_at:
             self._stalled_at = now
@@ -483,10 +477,10 @@ class Raft:
                 self._restart_election_timer(now)
 
     def note_write(self, seconds: float, now: float) -> None:
-        """Note that this peer has just taken ``seconds`` to write something to its disk.
+        """Record that a disk write took ``seconds``.
 
-        If that is long, the others are probably as slow, so they get that much more time. Without this, a cluster whose
-        disks need more than 0.2 s for a sync could never agree on a leader.
+        If it was slow, the other peers' disks probably are too, so timeouts are extended by that duration. Otherwise a
+        cluster whose syncs exceed the election timeout could never elect a leader.
         """
         self.has_slow_disk = seconds > self._timing.election_min / 2
         if self.has_slow_disk:
@@ -500,61 +494,54 @@ class Raft:
         self.disk_allowance = min(max(seconds, self.disk_allowance), _ALLOWANCE_TIMEOUTS * self._timing.election_max)
 
     def last_contact(self, now: float) -> float:
-        """Return when a leader last heard from a majority, or any other peer from a leader. -inf if it never has."""
+        """Return the time of the last contact with a quorum (on a leader) or with a leader; -inf if there was none."""
         return self._quorum_contact_at(now) if self.is_leader else self.leader_contact_at
 
     def _quorum_contact_at(self, now: float) -> float:
-        """Return the last moment at which this leader had heard from a majority."""
+        """Return the latest time since which a quorum has responded to this leader."""
         contacts = {peer_id: progress.last_contact for peer_id, progress in self.progress.items()}
-        contacts[self.id] = now
-        return min(
-            sorted((contacts.get(voter, -math.inf) for voter in group), reverse=True)[len(group) // 2]
-            for group in self.configuration.voters
-        )
+        return quorum_value(contacts | {self.id: now}, self.configuration.voters)
 
     def _renew_quorum(self, now: float) -> float:
-        """Return the time at which this leader must step down unless it hears from more peers.
+        """Recompute and return the CheckQuorum deadline, at which this leader must step down.
 
-        That is the maximum election timeout after it last heard from a majority. Later replies only postpone it, so it
-        is enough to compute it anew when the time has come.
+        That is one maximum election timeout after the last contact with a quorum. Responses can only postpone it, so it
+        is recomputed lazily.
         """
         heard_at = max(self._quorum_contact_at(now), self._stalled_at)
         self._quorum_until = heard_at + self._timing.election_max + self.disk_allowance
         return self._quorum_until
 
     def next_deadline(self, now: float) -> float:
-        """Return when to call `tick` and `message_to` again if no message arrives before."""
+        """Return when to call `tick` and `message_to` again if no message arrives first."""
         if self.is_leader:
             deadline = self._quorum_until
             for progress in self.progress.values():
                 deadline = min(deadline, progress.leaves_at)
-                # The host repeats unanswered requests by itself.
+                # Requests in flight need no timer here, because the host retransmits them.
                 if not progress.pending and progress.state is not ProgressState.SNAPSHOT:
                     deadline = min(deadline, progress.heartbeat_at, progress.notice_at)
             return deadline
         if self.role is Role.LEARNER:
             return math.inf
-        retries = list(self._ask_at.values()) if self.role is Role.CANDIDATE else []
+        retries = list(self._vote_retry_at.values()) if self.role is Role.CANDIDATE else []
         return min([self._election_at, *retries])
 
     # --- elections --------------------------------------------------------------------------------------------------
 
     def step_request_vote(self, request: RequestVote, now: float) -> VoteReply | None:
-        """Handle a vote request (figure 2, RequestVote): grant the vote, or say whether a pre-vote would get it.
-
-        Returns None if the request is this peer's own.
-        """
+        """Handle a vote or pre-vote request (figure 2, RequestVote). Return None for this peer's own request."""
         if request.candidate_id == self.id:
             return None
         is_behind = (request.last_term, request.last_index) < (self.log.last_term, self.log.last_index)
         if request.is_pre_vote:
             return VoteReply(self.current_term, self._step_pre_vote(request, is_behind, now))
         if request.candidate_id in self.configuration:
-            self._requests[request.candidate_id] = (request.term, request.reason)
+            self._vote_requests[request.candidate_id] = (request.term, request.reason)
         if request.term > self.current_term:
             if self._in_leader_lease(now):
                 return VoteReply(self.current_term, False)
-            self._follow_term(request.term, request.candidate_id, now)
+            self._adopt_term(request.term, request.candidate_id, now)
         granted = request.term == self.current_term and self.voted_for in (None, request.candidate_id) and not is_behind
         if granted:
             if self.role is Role.CANDIDATE:
@@ -565,49 +552,62 @@ class Raft:
         return VoteReply(self.current_term, granted)
 
     def _step_pre_vote(self, request: RequestVote, is_behind: bool, now: float) -> bool:
-        """Return whether the candidate would get this peer's vote. If this peer has the newer log, it stands itself.
+        """Return whether this peer would grant its vote. If its own log is more up-to-date, campaign instead.
 
-        The candidate would not get the vote while this peer hears a leader. It would not either if this peer has just
-        voted for another candidate, since that one may become the leader at any moment.
+        The pre-vote is also rejected during a leader lease, and shortly after a vote for another candidate, which may
+        win at any moment.
         """
         has_voted = self.voted_for not in (None, request.candidate_id)
         if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self._timing.election_min):
             return False
-        # A peer that is not a member waits for its election timer. Until then it tries to read the log, in case there
-        # is a leader after all.
-        is_free = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
-        if is_behind and is_free and self._can_campaign:
+        # A learner first waits for its election timeout. Meanwhile it tries to catch up, in case a leader exists.
+        is_passive = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
+        if is_behind and is_passive and self._can_campaign:
             self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
         return not is_behind
 
+    def _vote_request_to(self, peer_id: str, now: float) -> RequestVote | None:
+        if peer_id not in self.configuration or peer_id in self._votes or self._vote_retry_at.get(peer_id, now) > now:
+            return None
+        if not self._vote_retry_at:
+            # Time the election from the first request, because persisting this peer's own vote may have been slow.
+            self._restart_election_timer(now)
+        self._vote_retry_at[peer_id] = math.inf
+        self._vote_sent_at[peer_id] = now
+        log = self.log
+        return RequestVote(self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, self.reason)
+
     def step_vote_reply(self, peer_id: str, reply: VoteReply, now: float) -> None:
-        """Handle the reply to the last vote request, or pre-vote, that was sent to this peer in the current term."""
+        """Handle the response to the last vote or pre-vote request sent to a peer in the current term."""
         if self.role is not Role.CANDIDATE or peer_id not in self.configuration:
             return
         if self.in_pre_vote:
             self._highest_term = max(self._highest_term, reply.term)
         elif reply.term > self.current_term:
-            self._follow_term(reply.term, peer_id, now)
+            self._adopt_term(reply.term, peer_id, now)
             return
         if reply.granted and (self.in_pre_vote or reply.term == self.current_term):
-            self._vote_latency = min(now - self._asked_at.get(peer_id, now), self._timing.election_max)
+            self._vote_latency = min(now - self._vote_sent_at.get(peer_id, now), self._timing.election_max)
             self._votes.add(peer_id)
             self._rejected_by.discard(peer_id)
-            self._ask_at.pop(peer_id, None)
+            self._vote_retry_at.pop(peer_id, None)
             self._count_votes(now)
         else:
             self._rejected_by.add(peer_id)
             if self.in_pre_vote or reply.term < self.current_term:
-                # The peer still hears a leader (see _in_leader_lease). It may soon answer differently.
-                self._ask_at[peer_id] = now + self._timing.vote_retry
+                # The voter may be in a leader lease, which expires soon; see `_in_leader_lease`.
+                self._vote_retry_at[peer_id] = now + self._timing.vote_retry
 
     # --- replication: follower --------------------------------------------------------------------------------------
 
     def step_append_entries(self, request: AppendEntries, now: float) -> AppendReply | None:
         """Handle entries or a heartbeat from a leader (figure 2, AppendEntries).
 
-        Returns None, for no reply, if this peer does not accept the sender as a leader. Raises InvariantError if the
-        message proves that a term has two leaders or that committed entries differ. Then the host must stop.
+        Returns:
+            The reply, or None if the sender is not accepted as a leader and gets no reply.
+
+        Raises:
+            InvariantError: The term has two leaders, or committed entries conflict. The host must stop.
         """
         if not self._accepts_leader(request.leader_id, request.term, now):
             return None
@@ -622,7 +622,7 @@ class Raft:
             if self.log.term_at(request.prev_index) != request.prev_term:
                 return self._reject_append(request)
         elif request.prev_index + len(request.entries) < self.log.snapshot_index:
-            # All these entries are in the snapshot, so they are committed and equal.
+            # The snapshot covers all of these entries, so they are committed and must match.
             return AppendReply(self.current_term, True)
         self._append_missing(request)
         verified = request.prev_index + len(request.entries)
@@ -631,9 +631,9 @@ class Raft:
         return AppendReply(self.current_term, True)
 
     def step_next_entries(self, entries: Entries | None, commit_index: int, now: float) -> None:
-        """Handle an append of the known leader that succeeds because it begins where the log ends.
+        """Fast path of `step_append_entries`, for an append from the known leader that starts at the end of the log.
 
-        It has only entries of the current term, without configurations, or none.
+        The entries, if any, must all be from the current term, and must not include a configuration.
         """
         self.leader_contact_at = now
         self._restart_election_timer(now)
@@ -645,10 +645,10 @@ class Raft:
             self._commit_to(min(commit_index, self._verified_index))
 
     def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
-        """Return whether this peer accepts messages from a leader.
+        """Return whether to accept messages from a leader.
 
-        An unknown leader may be a member by a configuration that has not arrived here. It is accepted if this peer
-        hears no other leader, but it can never overwrite committed entries.
+        An unknown leader may be a member of a configuration that this peer has not received yet. It is accepted unless
+        another leader holds the lease, but it may never overwrite committed entries.
         """
         if leader_id == self.id or leader_id in self.configuration:
             return leader_id != self.id
@@ -657,20 +657,25 @@ class Raft:
         return leader_id == self.leader_id or not self._in_leader_lease(now)
 
     def _contradicts_commit(self, request: AppendEntries) -> bool:
-        """Return whether the leader's log differs from this one at a committed index."""
+        """Return whether the leader's log conflicts with a committed entry."""
         log = self.log
-        before = log.snapshot_index <= request.prev_index <= self.commit_index
+        is_prev_committed = log.snapshot_index <= request.prev_index <= self.commit_index
         conflict = log.find_conflict(request.entries.term_runs(), request.entries.last_index)
-        return (before and log.term_at(request.prev_index) != request.prev_term) or (
+        return (is_prev_committed and log.term_at(request.prev_index) != request.prev_term) or (
             conflict is not None and conflict <= self.commit_index
         )
 
     def step_install_snapshot(self, leader_id: str, term: int, index: int, now: float) -> SnapshotReply | None:
         """Handle a chunk of the snapshot at ``index`` (figure 13, InstallSnapshot).
 
-        Returns None, for no reply, if this peer does not accept the sender as a leader. If the reply is WANTED, the
-        host collects the chunks, puts the complete snapshot into place on disk, and then calls `snapshot_installed`.
-        Raises InvariantError if the message proves that a term has two leaders. Then the host must stop.
+        If the result is `SnapshotReply.NEEDED`, the host collects the chunks, installs the complete snapshot durably,
+        and calls `snapshot_installed`.
+
+        Returns:
+            The verdict, or None if the sender is not accepted as a leader and gets no reply.
+
+        Raises:
+            InvariantError: The term has two leaders. The host must stop.
         """
         if not self._accepts_leader(leader_id, term, now):
             return None
@@ -680,42 +685,37 @@ class Raft:
         return SnapshotReply.NOT_NEEDED if index <= self.commit_index else SnapshotReply.NEEDED
 
     def snapshot_installed(self, index: int, term: int, configuration: tuple[int, ClusterConfiguration] | None) -> None:
-        """Replace the log up to ``index`` with a snapshot from the leader, which the host has put into place.
+        """Replace the log up to ``index`` with a leader's snapshot that the host has installed (§7).
 
-        If the log has the snapshot's last entry, the entries after it stay. Otherwise the whole log is replaced.
+        If the log contains the snapshot's last entry, the entries after it are retained. Otherwise the whole log is
+        discarded.
 
-        ``configuration`` is the last configuration in the snapshot, with its index. It is None if the leader did not
-        send it. Then this peer does not stand for election until it knows the members (section 7).
+        ``configuration`` is the snapshot's latest configuration and its index, or None if the leader did not send it.
+        In that case, this peer does not campaign until it has learned the configuration.
         """
         if self._effects or index <= self.commit_index:
-            raise InvariantError(
-                f"cannot install a snapshot up to entry {index}: the commit index is {self.commit_index}, and "
-                f"{len(self._effects)} changes of the log are not written yet"
-            )
+            raise InvariantError(f"cannot install a snapshot at {index}: {self.commit_index=}, {len(self._effects)=}")
         if self.log.term_at(index) == term:
             self.log.compact(index)
-            self.commit_index = index
             self.configurations.compact(index)
         else:
             self.log.reset(index, term)
-            self.commit_index = index
+            self.is_configuration_known = configuration is not None
             if configuration is None:
-                self.is_configuration_known = False
                 configuration = (min(self.configurations.current_index, index), self.configuration)
-            else:
-                self.is_configuration_known = True
             self.configurations = ConfigurationHistory(configuration[1], configuration[0])
             self.synced_index = index
+        self.commit_index = index
         self.synced_index = max(self.synced_index, index)
         self._verified_index = max(self._verified_index, index)
-        self._follow_configuration()
+        self._update_passive_role()
 
     def step_committed_entries(
         self, entries: Entries, configurations: Sequence[tuple[int, ClusterConfiguration]], now: float
     ) -> None:
-        """Append entries that a peer outside the cluster has read from a leader. They are all committed.
+        """Append committed entries that a learner has fetched from a leader.
 
-        Does nothing if this peer is a member, or if the entries do not continue the committed part of its log.
+        Does nothing on a member, or if the entries do not extend the committed prefix of the log.
         """
         first, last = entries.first_index, entries.last_index
         if self.role is not Role.LEARNER or first > self.commit_index + 1 or last <= self.commit_index:
@@ -728,24 +728,23 @@ class Raft:
         self._commit_to(last)
 
     def step_committed_snapshot(self, term: int, now: float) -> None:
-        """Raise the term of a peer outside the cluster that has read something committed in ``term``."""
+        """Advance a learner to the term of committed data that it has fetched."""
         if self.role is Role.LEARNER and term > self.current_term:
             self.become_follower(term, now, self._unknown_reason)
 
     def configuration_confirmed(self, leader_id: str, peer_urls: dict[str, str]) -> None:
-        """Compare the members with those that the leader names.
+        """Compare the configuration with the members reported by the leader.
 
-        If they are equal and no change is in progress, a peer that was unsure about the members may stand for election
-        again.
+        If they are equal and no change is in progress, a peer whose configuration was unknown may campaign again.
         """
         if leader_id == self.leader_id and not self.configuration.is_joint and peer_urls == self.configuration.urls:
             self.is_configuration_known = True
 
     def step_transfer_notice(self, leader_id: str, term: int, target_id: str, reason: str, now: float) -> None:
-        """Handle a leader's notice that it hands over to ``target_id``, which has all its entries (thesis 3.10).
+        """Handle the current leader's notice of a leadership transfer to ``target_id`` (thesis §3.10).
 
-        That peer starts an election at once. The others vote for it although they have just heard the leader. Ignored
-        unless the sender is the leader.
+        The notice ends the leader lease, so that every follower can vote at once. The target, whose log is up-to-date,
+        starts an election without a pre-vote. Notices from any other sender are ignored.
         """
         if self.role is not Role.FOLLOWER or (leader_id, term) != (self.leader_id, self.current_term):
             return
@@ -754,49 +753,46 @@ class Raft:
             self.become_candidate(now, reason)
 
     def step_higher_term(self, peer_id: str, term: int, now: float, *, leads: bool) -> None:
-        """Move up to ``term``, which another peer's request has stated.
+        """Adopt a higher ``term`` from a request of a leader, or of a candidate if ``leads`` is false.
 
-        ``leads`` says whether the sender is a leader or a candidate. While this peer hears a leader, it ignores
-        candidates, and leaders that are not members.
+        During a leader lease, candidates are ignored, and so are leaders that are not members.
         """
-        counts = self._accepts_leader(peer_id, term, now) if leads else not self._in_leader_lease(now)
-        if counts and term > self.current_term:
-            self._follow_term(term, peer_id, now)
+        is_accepted = self._accepts_leader(peer_id, term, now) if leads else not self._in_leader_lease(now)
+        if is_accepted and term > self.current_term:
+            self._adopt_term(term, peer_id, now)
 
     def step_heartbeat(self, leader_id: str, term: int, now: float) -> bool:
-        """Handle a leader's message that says nothing about the log. Return whether this peer follows the sender."""
+        """Handle a leader's message that carries no log position. Return whether the sender is accepted as leader."""
         if term < self.current_term or not self._accepts_leader(leader_id, term, now):
             return False
         self._follow(term, leader_id, now)
         return True
 
     def step_commit_notice(self, notice: CommitNotice, now: float) -> None:
-        """Handle a commit index that the leader sent without entries.
+        """Handle a commit index sent without entries. Ignore it unless it is from the leader of the current term.
 
-        This peer commits only entries that it has compared with the leader's in this term. Ignored unless the sender is
-        the leader of the current term. Raises InvariantError if the message proves that a term has two leaders. Then
-        the host must stop.
+        Only entries verified against the leader's log in this term are committed.
+
+        Raises:
+            InvariantError: The term has two leaders. The host must stop.
         """
-        if notice.term == self.current_term and self._accepts_leader(notice.leader_id, notice.term, now):
-            self._follow(notice.term, notice.leader_id, now)
+        if notice.term == self.current_term and self.step_heartbeat(notice.leader_id, notice.term, now):
             self._commit_to(min(notice.commit_index, self._verified_index))
 
-    def _follow_term(self, term: int, peer_id: str, now: float) -> None:
-        """Move up to the higher term of another peer."""
+    def _adopt_term(self, term: int, peer_id: str, now: float) -> None:
+        """Become a follower in another peer's term."""
         self.become_follower(term, now, f"{peer_id} is in term {term}")
 
     def _follow(self, term: int, leader_id: str, now: float) -> None:
-        if term == self.current_term:
-            if self.is_leader or self.leader_id not in (None, leader_id):
-                raise InvariantError(f"two leaders in term {term}: {self.leader_id!r} and {leader_id!r}")
-            if self.role is Role.CANDIDATE:
-                self._follow_term(term, leader_id, now)
-        else:
-            self._follow_term(term, leader_id, now)
+        """Accept ``leader_id`` as the leader of ``term``, and renew its lease."""
+        if term == self.current_term and (self.is_leader or self.leader_id not in (None, leader_id)):
+            raise InvariantError(f"two leaders in term {term}: {self.leader_id!r} and {leader_id!r}")
+        if term != self.current_term or self.role is Role.CANDIDATE:
+            self._adopt_term(term, leader_id, now)
         if self.leader_id is None:
-            asked_term, reason = self._requests.get(leader_id, (0, ""))
-            self.reason = reason if reason and asked_term == term else self._unknown_reason
-            # The leader had the shortest timeout. With the longer ones, the next election would begin later than usual.
+            request_term, reason = self._vote_requests.get(leader_id, (0, ""))
+            self.reason = reason if reason and request_term == term else self._unknown_reason
+            # The winner had the shortest timeout. Keeping the losers' longer ones would delay the next election.
             self._draw_timeout()
         self.leader_id = leader_id
         self.leader_contact_at = now
@@ -808,12 +804,12 @@ class Raft:
                 f"leader {request.leader_id!r} has term {request.prev_term} at index {request.prev_index}, but the "
                 f"committed entry has term {self.log.term_at(request.prev_index)} (commit index {self.commit_index})"
             )
-        # All entries of that term may conflict, but committed ones never do.
+        # Hint that the leader skip the whole conflicting term (§5.3), except for committed entries, which must match.
         start = self.log.first_index_of_term_at(request.prev_index)
         return AppendReply(self.current_term, False, max(start, self.commit_index + 1))
 
     def _append_missing(self, request: AppendEntries) -> None:
-        """Skip the entries that are in the log, truncate at the first conflict, and append the rest.
+        """Skip entries already in the log, truncate at the first conflict, and append the rest.
 
         These are steps 3 and 4 of AppendEntries in figure 2.
         """
@@ -825,23 +821,18 @@ class Raft:
         conflict = self.log.find_conflict(entries.term_runs(), entries.last_index)
         if conflict is not None:
             if conflict <= self.commit_index:
-                raise InvariantError(
-                    f"leader {request.leader_id!r} sends another entry at index {conflict}, which is committed here "
-                    f"(commit index {self.commit_index})"
-                )
+                raise InvariantError(f"entry {conflict} from {request.leader_id!r} conflicts with a committed entry")
             self._truncate(conflict - 1)
         if entries.last_index <= self.log.last_index:
             return
         missing = entries.slice(self.log.last_index + 1, entries.last_index)
         self.log.append(missing.last_index, missing.term_runs())
         self._effects.append(AppendToLog(missing))
-        later = [
-            (index, configuration) for index, configuration in request.configurations if index >= missing.first_index
-        ]
+        later = [(index, each) for index, each in request.configurations if index >= missing.first_index]
         if self.configurations.append(later):
             self._note_removals(later)
             self.is_configuration_known = True
-            self._follow_configuration()
+            self._update_passive_role()
 
     def _note_removals(self, configurations: Iterable[tuple[int, ClusterConfiguration]]) -> None:
         for _, configuration in configurations:
@@ -853,17 +844,17 @@ class Raft:
         self._verified_index = min(self._verified_index, index)
         self._effects.append(TruncateLog(index))
         if self.configurations.truncate_after(index):
-            self._follow_configuration()
+            self._update_passive_role()
 
-    def _follow_configuration(self) -> None:
-        """Adjust the role after the log brought another configuration."""
+    def _update_passive_role(self) -> None:
+        """Switch between follower and learner after the configuration has changed."""
         if self.role in (Role.FOLLOWER, Role.LEARNER):
             self.role = self._passive_role
 
     # --- replication: leader ----------------------------------------------------------------------------------------
 
     def propose(self, entries: Entries, configurations: Sequence[tuple[int, ClusterConfiguration]], now: float) -> None:
-        """Append a leader's own entries, which must all have the current term."""
+        """Append new entries to the leader's log. They must all be from the current term."""
         if not self.is_leader:
             raise InvariantError(f"a {self.role.value} cannot propose entries")
         if entries.first_index != self.log.last_index + 1:
@@ -878,40 +869,27 @@ class Raft:
             self._update_progress(now)
 
     def message_to(self, peer_id: str, now: float, *, supports_notices: bool = False) -> ToPeer | None:
-        """Return what to send to a peer now, or None.
+        """Return the next message for a peer, or None.
 
-        The host calls this when the connection has room for another message. For peers of zmq-raft, that is when no
-        request is in flight. Vote requests and notices count as sent at once. An append counts when the host calls
-        `append_sent`. ``supports_notices`` says whether the peer understands commit notices.
+        The host calls this whenever the connection has capacity for another message; for a zmq-raft peer, that is when
+        no request is in flight. Vote requests and notices count as sent immediately, and an append once the host calls
+        `append_sent`. ``supports_notices`` is whether the peer supports the commit notice extension.
         """
         if self.role is Role.CANDIDATE:
-            is_wanted = peer_id in self.configuration and peer_id not in self._votes
-            if is_wanted and self._ask_at.get(peer_id, now) <= now:
-                if not self._ask_at:
-                    # Storing its own vote may have taken long. The others need as much time for theirs.
-                    self._restart_election_timer(now)
-                self._ask_at[peer_id] = math.inf
-                self._asked_at[peer_id] = now
-                log = self.log
-                return RequestVote(
-                    self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, self.reason
-                )
-            return None
+            return self._vote_request_to(peer_id, now)
         progress = self.progress.get(peer_id)
         if progress is None:
             return None
-        reads_wait = progress.read_sent < self._newest_read
+        has_pending_reads = progress.read_sent < self._newest_read
         if progress.pending and (
-            progress.state is ProgressState.PROBE or (progress.next > self.log.last_index and not reads_wait)
+            progress.state is ProgressState.PROBE or (progress.next > self.log.last_index and not has_pending_reads)
         ):
             return None
         has_entries = progress.next <= self.log.last_index or progress.state is ProgressState.SNAPSHOT
-        if not has_entries and now < progress.heartbeat_at and not reads_wait:
+        if not has_entries and now < progress.heartbeat_at and not has_pending_reads:
             if supports_notices:
                 commit_index = progress.maybe_notify_commit(self.commit_index, now, self._timing.commit_notice)
-                if commit_index is None:
-                    return None
-                return CommitNotice(self.id, self.current_term, commit_index)
+                return None if commit_index is None else CommitNotice(self.id, self.current_term, commit_index)
             if progress.commit_told >= self.commit_index:
                 return None
         prev_term = self.log.term_at(progress.next - 1)
@@ -924,82 +902,79 @@ class Raft:
             term=self.current_term,
             prev_index=progress.next - 1,
             prev_term=prev_term,
-            # When a peer of zmq-raft has lost its connection, it handles a repeated message as a new one. It stops if
-            # the previous index is below its commit index. So it learns of a commit only with the next message.
+            # After a reconnect, a zmq-raft peer treats a retransmission as a new request, and stops if prev_index is
+            # below its commit index. So never let a request commit its own entries on such a peer.
             commit_index=self.commit_index if supports_notices else min(self.commit_index, progress.next - 1),
             last_index=self.log.last_index,
             count_max=1 if progress.state is ProgressState.PROBE else None,
         )
 
     def await_commit(self, peer_id: str, index: int) -> None:
-        """Tell a follower at once when the entry at ``index`` is committed, because its program waits for that."""
+        """Notify a follower as soon as ``index`` is committed, because its application is waiting for that entry."""
         if (progress := self.progress.get(peer_id)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
     def heartbeat_after(self, now: float) -> float:
-        """Return when the next heartbeat to a peer is due at the latest, if it answers now."""
+        """Return the latest time of the next heartbeat to a follower that responds now."""
         grid = self._timing.heartbeat / _HEARTBEAT_GRID
         return math.ceil((now + self._timing.heartbeat) / grid) * grid
 
     def _next_heartbeat(self, now: float) -> float:
-        """Return when the next heartbeat to a peer that has just answered is due. Heartbeats to all peers coincide."""
+        """Return the time of the next heartbeat to a follower that has just responded."""
         due, earliest = self.heartbeat_after(now), now + self._timing.heartbeat / 2
-        # Without this, heartbeats that begin at different times would never meet.
+        # Join another follower's earlier heartbeat, so that all heartbeats converge on one wake-up.
         for progress in self.progress.values():
             if earliest < progress.heartbeat_at < due:
                 due = progress.heartbeat_at
         return due
 
     def is_heartbeat(self, progress: Progress | None) -> bool:
-        """Return whether a follower has everything, and the only request in flight to it says nothing new."""
+        """Return whether a follower is up-to-date, and the only request in flight to it is an idle heartbeat."""
         last = self.log.last_index
         newest = (last, last, self.commit_index, self._newest_read)
         return progress is not None and progress.match == last and [*progress.pending] == [newest]
 
     def append_sent(self, peer_id: str, message: SendAppend, last_index: int) -> None:
-        """Note that the host has sent the entries of ``message`` up to ``last_index``.
+        """Record that the host has sent ``message`` with the entries up to ``last_index``.
 
-        ``last_index`` is the message's ``prev_index`` if it had no entries.
+        For a message without entries, ``last_index`` is its ``prev_index``.
         """
         self.progress[peer_id].sent(message.prev_index, last_index, message.commit_index, self._newest_read)
         self._is_read_sent = True
 
     def appends_lost(self, peer_id: str) -> None:
-        """Give up the requests in flight to a peer, so that their entries are sent again."""
-        progress = self.progress.get(peer_id)
-        if progress is not None:
+        """Abandon the requests in flight to a peer, so that their entries are retransmitted."""
+        if (progress := self.progress.get(peer_id)) is not None:
             progress.lost()
 
     def probe_at_end(self, peer_id: str) -> None:
-        """Give up the requests in flight to a peer that copies the log by itself, and send it only new entries."""
-        progress = self.progress.get(peer_id)
-        if progress is not None:
+        """Abandon the requests in flight to a peer that is catching up by itself, and probe at the end of the log."""
+        if (progress := self.progress.get(peer_id)) is not None:
             progress.lost()
             progress.next = self.log.last_index + 1
 
     def step_heartbeat_reply(self, peer_id: str, term: int, now: float) -> None:
-        """Handle a follower's response that says nothing about its log."""
+        """Handle a follower's response that carries no log position."""
         if term > self.current_term:
-            self._follow_term(term, peer_id, now)
+            self._adopt_term(term, peer_id, now)
         elif term == self.current_term and peer_id in self.progress:
             self.progress[peer_id].last_contact = now
 
     def step_append_reply(
         self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1, supports_notices: bool = False
     ) -> bool:
-        """Handle the reply to an append that was sent in the current term (section 5.3).
+        """Handle the response to the ``count`` oldest appends in flight to a peer in the current term (§5.3).
 
-        The reply answers the ``count`` oldest appends in flight to this peer. Returns whether there may be something to
-        do or to send before `next_deadline`. Nothing is if the reply to a heartbeat says nothing new.
+        Returns whether the host may have work to do before `next_deadline`. After an idle heartbeat it has none.
         """
         if reply.term > self.current_term:
-            self._follow_term(reply.term, peer_id, now)
+            self._adopt_term(reply.term, peer_id, now)
             return True
         progress = self.progress.get(peer_id)
         if not self.is_leader or progress is None or len(progress.pending) < count:
             return True
         if reply.term < self.current_term:
-            # The request had the current term, and no peer's term goes back. So this reply belongs to another request.
+            # The request carried the current term and terms never decrease, so this responds to some other request.
             progress.lost()
             return True
         if now - progress.last_contact > self._timing.election_min:
@@ -1023,25 +998,22 @@ class Raft:
         return not supports_notices or progress.plan_notice(self.commit_index, now, self._timing.commit_notice)
 
     def step_snapshot_reply(self, peer_id: str, term: int, index: int | None, now: float) -> None:
-        """Handle the reply to a snapshot chunk that was sent in the current term.
+        """Handle the response to a snapshot chunk sent in the current term.
 
-        ``index`` is the snapshot's index if the peer now has all of it, otherwise None.
+        ``index`` is the snapshot's index if the peer now has the complete snapshot, and otherwise None.
         """
-        if term > self.current_term:
-            self._follow_term(term, peer_id, now)
-            return
+        self.step_heartbeat_reply(peer_id, term, now)
         progress = self.progress.get(peer_id)
         if not self.is_leader or progress is None or term < self.current_term:
             return
-        progress.last_contact = now
         progress.heartbeat_at = self._next_heartbeat(now)
         if index is not None and progress.installed(index):
             self._maybe_commit()
 
     def _mark_data_lost(self, peer_id: str, progress: Progress) -> None:
-        """Send only heartbeats to a follower that has lost its data, since it would refuse every append.
+        """Send only heartbeats to a follower that has lost acknowledged entries, as it would reject every append.
 
-        It no longer counts for commits, and its replies confirm no reads.
+        It no longer counts toward the quorum for commits or reads.
         """
         progress.next = self.log.last_index + 1
         progress.commit_told = self.commit_index
@@ -1057,16 +1029,16 @@ class Raft:
 
     # --- linearizable reads -----------------------------------------------------------------------------------------
 
-    # A read is confirmed once a majority has answered, in the leader's term, appends that were *sent* after the read
-    # arrived (thesis 6.4, section 8 of the paper). An answer to an older append proves nothing, however late it comes.
-    # This is safe because a leader of a later term needs the vote of a peer in that majority, and that peer voted after
-    # its answer. So whatever the read does not see was written after the read arrived.
+    # ReadIndex (§8; thesis §6.4): a read is confirmed once a quorum has acknowledged, in the leader's term, appends
+    # that were *sent* after the read arrived. A response to an earlier append proves nothing, however late it arrives.
+    # This is safe because any later leader needs a vote from that quorum, cast after the acknowledgment. So any write
+    # that the read misses was committed after the read arrived.
 
     def begin_read(self) -> int:
-        """Return the number of a read that has just arrived. It is confirmed when `confirmed_read` reaches the number.
+        """Return the sequence number of a new read. It is confirmed once `confirmed_read` reaches that number.
 
-        All reads that arrive before the next append share a number, so any number of reads cost one round trip, and
-        under load they need no messages of their own.
+        All reads that arrive before the next append share a number. They cost one round trip together, and under load
+        they piggyback on replication.
         """
         if self._is_read_sent:
             self._newest_read += 1
@@ -1074,45 +1046,43 @@ class Raft:
         return self._newest_read
 
     def confirmed_read(self) -> int:
-        """Return the number up to which reads are confirmed, or 0."""
-        answered = {peer_id: progress.read_acknowledged for peer_id, progress in self.progress.items()}
-        return committed_index(answered | {self.id: self._newest_read}, self.configuration.voters)
+        """Return the highest confirmed read sequence number, or 0."""
+        acknowledged = {peer_id: progress.read_acknowledged for peer_id, progress in self.progress.items()}
+        return quorum_value(acknowledged | {self.id: self._newest_read}, self.configuration.voters)
 
     # --- commitment -------------------------------------------------------------------------------------------------
 
     def log_synced(self, index: int | None = None) -> None:
-        """Note that the log is on disk, up to ``index`` or up to its last entry.
+        """Record that the log is durable up to ``index``, or by default up to its last entry.
 
-        Only a leader may pass an ``index``: the last index at the moment when a sync began in the current term.
+        Only a leader may pass ``index``: the last index at the start of a background sync in the current term.
         """
         if index is None:
             if self._effects:
                 raise InvariantError("call take_log_effects() before log_synced()")
             index = self.log.last_index
         elif not self.is_leader or index > self.log.last_index:
-            raise InvariantError(
-                f"a {self.role.value} whose log ends at {self.log.last_index} cannot report entry {index} as synced"
-            )
+            raise InvariantError(f"a {self.role.value} with last index {self.log.last_index} cannot sync up to {index}")
         if index > self.synced_index:
             self.synced_index = index
             if self.role is _LEADER:
                 self._maybe_commit()
 
     def step_down(self, now: float, reason: str) -> None:
-        """Stop leading, without starting a new term."""
+        """Give up leadership without changing the term."""
         if self.is_leader:
             self.become_follower(self.current_term, now, reason)
 
     def _maybe_commit(self) -> bool:
-        """Move a leader's commit index to the last entry that a majority has on disk.
+        """Advance the leader's commit index to the highest entry that is durable on a quorum.
 
-        That entry must have the current term (sections 5.3 and 5.4.2).
+        Only entries of the current term are committed by counting replicas (§5.3, §5.4.2).
         """
         if not self.is_leader:
             return False
         match = {peer_id: each.match for peer_id, each in self.progress.items() if not each.has_lost_data}
         match[self.id] = self.synced_index
-        index = committed_index(match, self.configuration.voters)
+        index = quorum_value(match, self.configuration.voters)
         if self.log.term_at(index) != self.current_term:
             return False
         return self._commit_to(index)
@@ -1127,6 +1097,6 @@ class Raft:
         return True
 
     def take_log_effects(self) -> list[LogEffect]:
-        """Return the changes to make to the log, in order. Each is returned once."""
+        """Return and clear the pending changes to the log, in order."""
         effects, self._effects = self._effects, []
         return effects

@@ -73,8 +73,8 @@ def test_full_cluster_rejects_updates_until_space_is_freed(size: int, caplog: py
             text for text in caplog.messages if text.startswith((f"{peer_id}: the disk is", f"{peer_id}: the disk has"))
         ]
         assert said == [
-            f"{peer_id}: the disk is nearly full, so this peer takes no updates: 1 KiB is free",
-            f"{peer_id}: the disk has room again",
+            f"{peer_id}: the disk is nearly full, so this peer rejects updates: 1 KiB is free",
+            f"{peer_id}: the disk has free space again",
         ]
 
 
@@ -85,7 +85,7 @@ def test_updates_require_majority_with_free_space() -> None:
     cluster.run(2.0)
     cluster.commit(b"two have room")
     set_room([other], is_there=False)
-    assert f"nearly full are those of {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
+    assert f"nearly full: {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
     set_room([one], is_there=True)
     cluster.run(2.0)
     cluster.commit(b"two have room again")

@@ -1,4 +1,4 @@
-"""Configurations and their history in the log (section 6 of the Raft paper)."""
+"""Configurations and their history in the log (Raft paper, §6)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ JOINT = ClusterConfiguration(TWO.peers, ONE.peers)
 
 
 @pytest.mark.parametrize("configuration", [ONE, TWO, JOINT])
-def test_value_form_goes_there_and_back(configuration: ClusterConfiguration) -> None:
+def test_value_round_trip(configuration: ClusterConfiguration) -> None:
     assert ClusterConfiguration.from_value(configuration.to_value()) == configuration
 
 
@@ -34,12 +34,12 @@ def test_value_form_goes_there_and_back(configuration: ClusterConfiguration) -> 
         {"old": [["1", "tcp://a:1"]], "new": [["2", "tcp://b:2"]], "more": 1},
     ],
 )
-def test_what_is_no_configuration_is_refused(value: object) -> None:
+def test_rejects_invalid_value(value: object) -> None:
     with pytest.raises(ValueError, match=r"peer|configuration"):
         ClusterConfiguration.from_value(value)
 
 
-def test_the_joint_configuration_has_the_peers_of_both_lists() -> None:
+def test_joint_configuration_includes_both_lists() -> None:
     assert JOINT.is_joint
     assert JOINT.urls == {"1": "tcp://a:1", "2": "tcp://b:2"}
     assert JOINT.voters == (frozenset("1"), frozenset("12"))
@@ -47,7 +47,7 @@ def test_the_joint_configuration_has_the_peers_of_both_lists() -> None:
     assert "3" not in JOINT
 
 
-def test_truncation_brings_back_the_configuration_before() -> None:
+def test_truncation_restores_previous_configuration() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT), (8, TWO)])
     assert (history.current, history.current_index) == (TWO, 8)
     assert history.truncate_after(7)
@@ -58,20 +58,20 @@ def test_truncation_brings_back_the_configuration_before() -> None:
     assert not history.truncate_after(0)
 
 
-def test_two_at_once_are_truncated_at_once() -> None:
+def test_truncates_multiple_configurations() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT), (8, TWO)])
     assert history.truncate_after(3)
     assert history.current is ONE
 
 
-def test_the_committed_one_is_the_base() -> None:
+def test_committed_configuration_becomes_base() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT), (8, TWO)])
     history.compact(6)
     assert history.truncate_after(6)
     assert history.current is JOINT
 
 
-def test_an_earlier_index_cannot_follow() -> None:
+def test_rejects_non_increasing_index() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT)])
     with pytest.raises(ValueError, match="cannot follow"):
         history.append([(5, TWO)])

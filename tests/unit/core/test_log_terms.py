@@ -12,10 +12,7 @@ from zmqraft.errors import InvariantError
 
 
 def runs_of(first_index: int, terms: list[int]) -> list[tuple[int, int]]:
-    runs = []
-    for term, group in groupby(enumerate(terms, first_index), key=lambda pair: pair[1]):
-        runs.append((next(group)[0], term))
-    return runs
+    return [next(group) for _, group in groupby(enumerate(terms, first_index), key=lambda pair: pair[1])]
 
 
 class Model:
@@ -45,7 +42,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_agrees_with_a_list(seed: int) -> None:
+def test_matches_list_model(seed: int) -> None:
     random = Random(seed)
     model = Model(random)
     log = LogTerms(snapshot_index=model.snapshot_index, snapshot_term=model.snapshot_term)
@@ -88,7 +85,7 @@ def test_agrees_with_a_list(seed: int) -> None:
             assert start - 1 <= model.snapshot_index or model.term_at(start - 1) != model.term_at(index)
 
 
-def test_terms_never_go_back_and_indexes_leave_no_gap() -> None:
+def test_rejects_decreasing_term_and_index_gap() -> None:
     log = LogTerms(last_index=3, runs=[(1, 2)])
     with pytest.raises(InvariantError, match="cannot follow"):
         log.append(4, [(4, 1)])
@@ -99,7 +96,7 @@ def test_terms_never_go_back_and_indexes_leave_no_gap() -> None:
     assert log.last_index == 3
 
 
-def test_a_term_is_not_split_where_a_follower_has_taken_the_next_entries() -> None:
+def test_fast_path_append_does_not_split_term() -> None:
     terms = LogTerms(snapshot_index=5, snapshot_term=1)
     terms.last_index = 8  # like `Raft.step_next_entries`
     terms.append(10, [(9, 1)])

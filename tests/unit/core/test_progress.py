@@ -1,4 +1,4 @@
-"""What a leader knows about one follower."""
+"""The leader's replication state for one follower."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def acknowledged(index: int) -> Progress:
     return progress
 
 
-def test_a_conflict_behind_the_match_is_no_denial() -> None:
+def test_conflict_below_match_index_is_not_data_loss() -> None:
     """The conflicting term may begin below the match index, where the follower has the leader's entries.
 
     Found by seed 3603.
@@ -31,7 +31,7 @@ def test_a_conflict_behind_the_match_is_no_denial() -> None:
     assert progress.maybe_update(1)
 
 
-def test_what_was_acknowledged_is_denied() -> None:
+def test_rejecting_acknowledged_entries_is_data_loss() -> None:
     progress = acknowledged(7)
     progress.sent(7, 20, 0, 0)
     assert not progress.maybe_decrease(1, 1)

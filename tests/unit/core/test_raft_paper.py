@@ -1,10 +1,10 @@
-"""The rules of the Raft paper, section by section, tested on the bare core: messages in, messages and effects out.
+"""The rules of the Raft paper, section by section, tested against the bare core.
 
 The paper is the extended version of "In Search of an Understandable Consensus Algorithm", and "thesis" is Ongaro's
-dissertation. The tests follow the example of etcd's raft_paper_test.go.
+dissertation. The tests are modeled on etcd's raft_paper_test.go.
 
-Unless a test says otherwise, it tests peer 1 of three. Times are in seconds. Peers start at 0, and their first election
-timeout ends before 1.
+By default, the peer under test is peer 1 of three. Times are in seconds. Peers start at 0, and their first election
+timeout expires before 1.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from zmqraft.errors import InvariantError
 
 @dataclass(frozen=True)
 class Terms:
-    """Log entries reduced to their terms, which are all that the core looks at."""
+    """Log entries reduced to their terms, which are all that the core uses."""
 
     first_index: int
     terms: tuple[int, ...] = ()
@@ -98,7 +98,7 @@ def make_leader(*terms: int, ids: str = "123") -> Raft:
 
 
 def elect(candidate: Raft, *voters: Raft, now: float = 0.0) -> None:
-    """Let a peer stand for election and ask these voters."""
+    """Start an election, and request votes from these peers."""
     candidate.become_candidate(now, "test")
     for voter in voters:
         message = candidate.message_to(voter.id, now)
@@ -110,7 +110,7 @@ def elect(candidate: Raft, *voters: Raft, now: float = 0.0) -> None:
 
 
 def sync(raft: Raft) -> None:
-    """Store the log, as the host would."""
+    """Persist the log, as the host would."""
     raft.take_log_effects()
     raft.log_synced()
 
@@ -178,7 +178,7 @@ def terms_of(raft: Raft, first: int = 1, last: int | None = None) -> list[int]:
 # --- 5.1: terms and roles -------------------------------------------------------------------------------------------
 
 
-def test_a_peer_starts_as_a_follower() -> None:
+def test_starts_as_follower() -> None:
     raft = make_raft(1, 2)
     assert (raft.role, raft.current_term, raft.leader_id) == (Role.FOLLOWER, 2, None)
 
@@ -195,21 +195,19 @@ def test_a_peer_starts_as_a_follower() -> None:
     ],
     ids=["append", "append reply", "vote request", "snapshot", "snapshot reply"],
 )
-def test_a_higher_term_makes_any_peer_a_follower_in_that_term(
-    make: Callable[[], Raft], step: Callable[[Raft], object]
-) -> None:
+def test_higher_term_converts_to_follower(make: Callable[[], Raft], step: Callable[[Raft], object]) -> None:
     raft = make()
     step(raft)
     assert (raft.role, raft.current_term) == (Role.FOLLOWER, 9)
 
 
-def test_a_vote_reply_with_a_higher_term_ends_the_candidacy() -> None:
+def test_vote_reply_with_higher_term_ends_candidacy() -> None:
     raft = make_candidate()
     raft.step_vote_reply("2", VoteReply(9, False), 0.0)
     assert (raft.role, raft.current_term) == (Role.FOLLOWER, 9)
 
 
-def test_a_request_with_an_old_term_is_refused_with_the_current_term() -> None:
+def test_rejects_stale_term() -> None:
     raft = make_raft(term=5)
     assert raft.step_append_entries(append(4, 0, 0, 4), 0.0) == AppendReply(5, False)
     assert raft.step_request_vote(RequestVote("2", 4, 9, 4), 0.0) == VoteReply(5, False)
@@ -217,8 +215,8 @@ def test_a_request_with_an_old_term_is_refused_with_the_current_term() -> None:
     assert (terms_of(raft), raft.leader_id, raft.voted_for) == ([], None, None)
 
 
-def test_a_second_leader_in_a_term_is_an_error() -> None:
-    """Election safety (figure 3) rules it out, so a peer that sees two leaders must stop."""
+def test_second_leader_in_term_is_fatal() -> None:
+    """This violates Election Safety (figure 3), so the peer must stop."""
     raft = make_raft()
     raft.step_append_entries(append(1, leader="2"), 0.0)
     with pytest.raises(InvariantError, match="two leaders in term 1"):
@@ -228,7 +226,7 @@ def test_a_second_leader_in_a_term_is_an_error() -> None:
 # --- 5.2: elections -------------------------------------------------------------------------------------------------
 
 
-def test_an_idle_leader_sends_heartbeats_to_every_follower() -> None:
+def test_idle_leader_broadcasts_heartbeats() -> None:
     leader, followers = make_leader(), [make_raft(own_id="2"), make_raft(own_id="3")]
     replicate(leader, *followers)
     for follower in followers:
@@ -238,7 +236,7 @@ def test_an_idle_leader_sends_heartbeats_to_every_follower() -> None:
         assert len(heartbeat.entries) == 0
 
 
-def test_a_follower_that_hears_the_leader_starts_no_election() -> None:
+def test_heartbeats_prevent_election() -> None:
     raft = make_raft()
     for step in range(1, 20):
         raft.step_append_entries(append(1), step * 0.19)
@@ -246,7 +244,7 @@ def test_a_follower_that_hears_the_leader_starts_no_election() -> None:
     assert (raft.role, raft.current_term) == (Role.FOLLOWER, 1)
 
 
-def test_a_follower_that_hears_no_leader_votes_for_itself_in_the_next_term_and_asks_all_others() -> None:
+def test_follower_starts_election_on_timeout() -> None:
     raft = make_raft(1, 1)
     raft.tick(1.0)
     assert (raft.role, raft.current_term, raft.voted_for) == (Role.CANDIDATE, 2, "1")
@@ -254,7 +252,7 @@ def test_a_follower_that_hears_no_leader_votes_for_itself_in_the_next_term_and_a
     assert [raft.message_to(peer_id, 1.0) for peer_id in "123"] == [None, request, request]
 
 
-def test_a_candidate_that_does_not_win_tries_again_in_the_next_term() -> None:
+def test_candidate_starts_new_election_on_timeout() -> None:
     raft = make_candidate()
     raft.step_vote_reply("2", VoteReply(1, False), 0.0)
     raft.step_vote_reply("3", VoteReply(1, False), 0.0)
@@ -262,7 +260,7 @@ def test_a_candidate_that_does_not_win_tries_again_in_the_next_term() -> None:
     assert (raft.role, raft.current_term) == (Role.CANDIDATE, 2)
 
 
-def test_the_others_have_a_whole_timeout_to_vote_even_if_the_candidate_has_stored_its_own_vote_slowly() -> None:
+def test_election_timer_starts_at_first_vote_request() -> None:
     """Otherwise, a cluster with slow disks could never elect a leader."""
     raft = make_candidate()
     assert raft.message_to("2", 0.15) is not None  # timeouts last 0.2 to 0.3 seconds
@@ -276,18 +274,18 @@ def test_the_others_have_a_whole_timeout_to_vote_even_if_the_candidate_has_store
     ("ids", "voters", "wins"),
     [("123", "", False), ("123", "2", True), ("1234", "2", False), ("12345", "2", False), ("12345", "35", True)],
 )
-def test_a_candidate_needs_the_votes_of_a_majority(ids: str, voters: str, wins: bool) -> None:
+def test_election_requires_majority(ids: str, voters: str, wins: bool) -> None:
     raft = make_candidate(ids=ids)
     for voter in ids[1:]:
         raft.step_vote_reply(voter, VoteReply(1, voter in voters), 0.0)
     assert raft.is_leader == wins
 
 
-def test_a_peer_that_is_alone_elects_itself_at_once() -> None:
+def test_single_peer_elects_itself_immediately() -> None:
     assert make_raft(1, ids="1").is_leader
 
 
-def test_each_vote_counts_once_and_only_in_its_term() -> None:
+def test_ignores_duplicate_and_stale_votes() -> None:
     raft = make_raft(ids="12345", term=1)
     raft.become_candidate(0.0, "test")
     for voter, term in (("2", 2), ("2", 2), ("3", 1), ("6", 2)):
@@ -296,31 +294,31 @@ def test_each_vote_counts_once_and_only_in_its_term() -> None:
 
 
 @pytest.mark.parametrize(("voted_for", "granted"), [(None, True), ("2", True), ("3", False), ("1", False)])
-def test_a_peer_votes_for_one_candidate_in_a_term(voted_for: str | None, granted: bool) -> None:
+def test_grants_one_vote_per_term(voted_for: str | None, granted: bool) -> None:
     raft = make_raft(term=1, voted_for=voted_for)
     assert raft.step_request_vote(RequestVote("2", 1, 0, 0), 0.0) == VoteReply(1, granted)
     assert raft.voted_for == ("2" if granted else voted_for)
 
 
-def test_a_new_term_brings_a_new_vote() -> None:
+def test_new_term_resets_vote() -> None:
     raft = make_raft(term=1, voted_for="3")
     assert raft.step_request_vote(RequestVote("2", 2, 0, 0), 0.0) == VoteReply(2, True)
 
 
-def test_a_vote_is_not_forgotten_when_the_leader_is_heard() -> None:
+def test_heartbeat_preserves_vote() -> None:
     raft = make_raft(term=1, voted_for="3")
     raft.step_append_entries(append(1, leader="3"), 0.0)
     assert raft.step_request_vote(RequestVote("2", 1, 0, 0), 1.0) == VoteReply(1, False)
 
 
 @pytest.mark.parametrize(("term", "follows"), [(1, False), (2, True), (3, True)])
-def test_a_candidate_follows_a_leader_whose_term_is_not_older(term: int, follows: bool) -> None:
+def test_candidate_falls_back_to_follower(term: int, follows: bool) -> None:
     raft = make_candidate(1)
     raft.step_append_entries(append(term), 0.0)
     assert (raft.role, raft.leader_id) == ((Role.FOLLOWER, "2") if follows else (Role.CANDIDATE, None))
 
 
-def test_election_timeouts_are_random() -> None:
+def test_election_timeout_is_randomized() -> None:
     raft = make_raft()
     timeouts = set()
     for _ in range(50):
@@ -330,7 +328,7 @@ def test_election_timeouts_are_random() -> None:
     assert 0.2 <= min(timeouts) < 0.22 < 0.28 < max(timeouts) <= 0.3
 
 
-def test_only_a_granted_vote_restarts_the_election_timer() -> None:
+def test_only_granted_vote_resets_election_timer() -> None:
     """See figure 2, "Followers"."""
     raft = make_raft(1)
     deadline = raft.next_deadline(0.0)
@@ -340,8 +338,8 @@ def test_only_a_granted_vote_restarts_the_election_timer() -> None:
     assert raft.next_deadline(0.4) > deadline
 
 
-def test_a_leader_that_reaches_no_majority_steps_down() -> None:
-    """It does so after the longest election timeout, 0.3 s (thesis 6.2)."""
+def test_leader_steps_down_without_quorum() -> None:
+    """CheckQuorum fires after the maximum election timeout, 0.3 s (thesis §6.2)."""
     leader = make_leader()
     leader.tick(0.29)
     assert leader.is_leader
@@ -352,7 +350,7 @@ def test_a_leader_that_reaches_no_majority_steps_down() -> None:
 # --- 5.3: replication -----------------------------------------------------------------------------------------------
 
 
-def test_a_leader_sends_new_entries_with_the_index_and_term_of_the_one_before() -> None:
+def test_append_carries_previous_index_and_term() -> None:
     leader, followers = make_leader(1), [make_raft(1, own_id="2"), make_raft(1, own_id="3")]
     replicate(leader, *followers)
     propose(leader)
@@ -364,15 +362,15 @@ def test_a_leader_sends_new_entries_with_the_index_and_term_of_the_one_before() 
     ("ids", "stored_by", "committed"),
     [("1", "", True), ("123", "", False), ("123", "3", True), ("1234", "2", False), ("12345", "24", True)],
 )
-def test_an_entry_is_committed_when_a_majority_has_stored_it(ids: str, stored_by: str, committed: bool) -> None:
+def test_commit_requires_majority(ids: str, stored_by: str, committed: bool) -> None:
     leader = make_leader(ids=ids)
     index = propose(leader)
     replicate(leader, *(make_raft(own_id=peer_id, ids=ids) for peer_id in stored_by))
     assert leader.commit_index == (index if committed else 0)
 
 
-def test_a_leader_counts_itself_only_after_its_own_sync() -> None:
-    """See thesis 10.2.1."""
+def test_leader_counts_itself_only_after_sync() -> None:
+    """See thesis §10.2.1."""
     leader, follower = make_leader(), make_raft(own_id="2")
     replicate(leader, follower)
     leader.propose(Terms(2, (1,)), [], 0.0)
@@ -382,21 +380,21 @@ def test_a_leader_counts_itself_only_after_its_own_sync() -> None:
     assert leader.commit_index == 2
 
 
-def test_followers_learn_the_commit_index_from_the_leader() -> None:
+def test_follower_learns_commit_index() -> None:
     leader, follower = make_leader(), make_raft(own_id="2")
     index = propose(leader)
     replicate(leader, follower)
     assert follower.commit_index == index
 
 
-def test_a_follower_commits_only_entries_that_it_has_compared_with_the_leaders() -> None:
-    """The minimum in figure 2, AppendEntries, 5: the entries after the last new one may conflict."""
+def test_follower_commits_only_verified_entries() -> None:
+    """Figure 2, AppendEntries, step 5: the entries after the last new one may conflict."""
     raft = make_raft(1, 1, 1)
     raft.step_append_entries(append(2, 1, 1, commit=3), 0.0)
     assert raft.commit_index == 1
 
 
-def test_the_commit_index_never_goes_back() -> None:
+def test_commit_index_is_monotonic() -> None:
     raft = make_raft(1, 1, 1)
     raft.step_append_entries(append(1, 3, 1, commit=3), 0.0)
     raft.step_append_entries(append(1, 3, 1, commit=1), 0.0)
@@ -407,7 +405,7 @@ def test_the_commit_index_never_goes_back() -> None:
     ("prev_index", "prev_term", "success"),
     [(0, 0, True), (1, 1, True), (2, 2, True), (1, 2, False), (2, 1, False), (3, 2, False)],
 )
-def test_a_follower_accepts_entries_only_after_one_that_it_has(prev_index: int, prev_term: int, success: bool) -> None:
+def test_append_consistency_check(prev_index: int, prev_term: int, success: bool) -> None:
     raft = make_raft(1, 2)
     reply = raft.step_append_entries(append(3, prev_index, prev_term), 0.0)
     assert reply is not None
@@ -427,10 +425,10 @@ def test_a_follower_accepts_entries_only_after_one_that_it_has(prev_index: int, 
     ],
     ids=["new", "conflict", "partly known", "known", "heartbeat", "all conflict"],
 )
-def test_a_follower_removes_entries_only_from_the_first_conflict_on(
+def test_follower_truncates_at_first_conflict(
     prev_index: int, prev_term: int, sent: tuple[int, ...], log: list[int], effects: list[object]
 ) -> None:
-    """See figure 2, AppendEntries, 3 and 4."""
+    """See figure 2, AppendEntries, steps 3 and 4."""
     raft = make_raft(1, 2)
     raft.step_append_entries(append(4, prev_index, prev_term, *sent), 0.0)
     assert terms_of(raft) == log
@@ -449,14 +447,14 @@ def test_a_follower_removes_entries_only_from_the_first_conflict_on(
     ],
     ids="abcdef",
 )
-def test_figure_7_a_leader_makes_every_log_equal_to_its_own(terms: tuple[int, ...]) -> None:
+def test_figure_7_leader_repairs_follower_logs(terms: tuple[int, ...]) -> None:
     leader, follower = make_raft(1, 1, 1, 4, 4, 5, 5, 6, 6, 6, term=7), make_raft(*terms, own_id="2")
     elect(leader, make_raft(own_id="3"))
     replicate(leader, follower)
     assert terms_of(leader) == terms_of(follower) == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 8]
 
 
-def test_a_new_leader_assumes_nothing_about_its_followers() -> None:
+def test_new_leader_resets_progress() -> None:
     """The next and match indexes are reinitialized after an election (figure 2)."""
     leader = make_leader()
     replicate(leader, make_raft(own_id="2"))
@@ -465,17 +463,17 @@ def test_a_new_leader_assumes_nothing_about_its_followers() -> None:
     assert [(progress.match, progress.next) for progress in leader.progress.values()] == [(0, 2), (0, 2)]
 
 
-def test_a_refusal_leads_to_the_end_of_a_shorter_log() -> None:
+def test_conflict_hint_for_short_log() -> None:
     raft = make_raft(1, 1)
     assert raft.step_append_entries(append(2, 7, 2), 0.0) == AppendReply(2, False, conflict_index=3)
 
 
-def test_a_refusal_skips_a_whole_conflicting_term() -> None:
+def test_conflict_hint_skips_whole_term() -> None:
     raft = make_raft(1, 2, 2, 2)
     assert raft.step_append_entries(append(5, 4, 4), 0.0) == AppendReply(5, False, conflict_index=2)
 
 
-def test_a_leader_sends_lost_entries_again() -> None:
+def test_leader_retransmits_lost_entries() -> None:
     leader, follower = make_leader(), make_raft(own_id="2")
     replicate(leader, follower)
     index = propose(leader)
@@ -493,8 +491,8 @@ def test_a_leader_sends_lost_entries_again() -> None:
     ("last_index", "last_term", "granted"),
     [(3, 2, True), (4, 2, True), (2, 2, False), (1, 3, True), (9, 1, False), (0, 0, False)],
 )
-def test_a_peer_votes_only_for_a_log_that_is_as_new_as_its_own(last_index: int, last_term: int, granted: bool) -> None:
-    """The later last term wins. If the last terms are equal, the longer log wins."""
+def test_votes_only_for_up_to_date_log(last_index: int, last_term: int, granted: bool) -> None:
+    """The higher last term wins. If the last terms are equal, the longer log wins."""
     raft = make_raft(1, 1, 2)
     assert raft.step_request_vote(RequestVote("2", 5, last_index, last_term), 0.0) == VoteReply(5, granted)
 
@@ -502,20 +500,20 @@ def test_a_peer_votes_only_for_a_log_that_is_as_new_as_its_own(last_index: int, 
 # --- 5.4.2 and 5.4.3: entries of earlier terms ----------------------------------------------------------------------
 
 
-def test_a_new_leader_commits_older_entries_with_the_first_one_of_its_own_term() -> None:
+def test_checkpoint_commits_entries_of_earlier_terms() -> None:
     leader, follower = make_leader(1, 2), make_raft(own_id="2")
     assert terms_of(leader) == [1, 2, 3]
     while leader.progress["2"].match < 2:
         exchange(leader, follower, count_max=1)
-    assert leader.commit_index == 0
+    assert (leader.commit_index, leader.has_committed_in_term) == (0, False)
     exchange(leader, follower)
-    assert leader.commit_index == 3
+    assert (leader.commit_index, leader.has_committed_in_term) == (3, True)
 
 
 def make_figure_8() -> list[Raft]:
     """Return S1 to S5 in situation (c).
 
-    S1 leads in term 4. It knows that a majority has entry 2 of term 2. Only S1 has its entry 3 of term 4.
+    S1 is the leader of term 4, and has replicated entry 2 of term 2 to a majority. Only S1 has its entry 3 of term 4.
     """
     logs = [(1, 2), (1, 2), (1,), (1,), (1, 3)]
     s1, s2, s3, s4, s5 = (
@@ -530,7 +528,7 @@ def make_figure_8() -> list[Raft]:
     return [s1, s2, s3, s4, s5]
 
 
-def test_figure_8_d_an_entry_of_an_older_term_on_a_majority_can_still_be_overwritten() -> None:
+def test_figure_8d_replicated_entry_of_earlier_term_is_overwritten() -> None:
     s1, s2, s3, s4, s5 = make_figure_8()
     assert s1.commit_index == 0
     elect(s5, s2, s3, s4, now=1.0)
@@ -538,7 +536,7 @@ def test_figure_8_d_an_entry_of_an_older_term_on_a_majority_can_still_be_overwri
     assert [terms_of(each) for each in (s1, s2, s3, s4)] == [[1, 3, 5]] * 4
 
 
-def test_figure_8_e_once_an_entry_of_the_leaders_term_is_committed_so_are_those_before_it() -> None:
+def test_figure_8e_current_term_entry_commits_preceding_entries() -> None:
     s1, s2, s3, s4, s5 = make_figure_8()
     replicate(s1, s2, s3)
     assert s1.commit_index == 3
@@ -546,11 +544,11 @@ def test_figure_8_e_once_an_entry_of_the_leaders_term_is_committed_so_are_those_
     assert not s5.is_leader
 
 
-def test_a_leader_that_contradicts_a_committed_entry_is_an_error() -> None:
-    """Leader completeness (5.4.3) rules it out, so the peer must stop before it loses the entry."""
+def test_conflict_with_committed_entry_is_fatal() -> None:
+    """This violates Leader Completeness (§5.4.3), so the peer must stop before it loses the entry."""
     raft = make_raft(1, 1)
     raft.step_append_entries(append(1, 2, 1, commit=2), 0.0)
-    with pytest.raises(InvariantError, match="committed here"):
+    with pytest.raises(InvariantError, match="conflicts with a committed entry"):
         raft.step_append_entries(append(2, 1, 1, 2), 0.0)
     assert terms_of(raft) == [1, 1]
 
@@ -558,7 +556,7 @@ def test_a_leader_that_contradicts_a_committed_entry_is_an_error() -> None:
 # --- 5.5: crashes ---------------------------------------------------------------------------------------------------
 
 
-def test_repeated_requests_get_the_same_answer_and_change_nothing() -> None:
+def test_requests_are_idempotent() -> None:
     raft = make_raft()
     vote, entries = RequestVote("2", 1, 0, 0), append(1, 0, 0, 1, 1)
     assert raft.step_request_vote(vote, 0.0) == raft.step_request_vote(vote, 0.0) == VoteReply(1, True)
@@ -566,7 +564,7 @@ def test_repeated_requests_get_the_same_answer_and_change_nothing() -> None:
     assert raft.take_log_effects() == [AppendToLog(Terms(1, (1, 1)))]
 
 
-def test_a_follower_catches_up_after_a_crash() -> None:
+def test_follower_catches_up_after_crash() -> None:
     leader, follower = make_leader(), make_raft(own_id="2")
     replicate(leader, follower)
     for _ in range(3):
@@ -584,7 +582,7 @@ def test_a_follower_catches_up_after_a_crash() -> None:
 JOINT = members("145", old="123")
 
 
-def test_a_configuration_counts_from_the_moment_it_is_in_the_log_until_it_is_truncated() -> None:
+def test_configuration_is_active_from_append_until_truncation() -> None:
     raft = make_raft()
     raft.step_append_entries(AppendEntries("2", 1, 0, 0, 0, Terms(1, (1,)), [(1, JOINT)]), 0.0)
     assert (raft.configuration, raft.commit_index) == (JOINT, 0)
@@ -593,7 +591,7 @@ def test_a_configuration_counts_from_the_moment_it_is_in_the_log_until_it_is_tru
 
 
 @pytest.mark.parametrize(("others", "enough"), [("23", False), ("45", False), ("24", True), ("35", True)])
-def test_a_joint_configuration_needs_both_majorities(others: str, enough: bool) -> None:
+def test_joint_configuration_requires_both_majorities(others: str, enough: bool) -> None:
     leader = make_leader()
     peers = [make_raft(own_id=peer_id) for peer_id in others]
     index = propose(leader, JOINT)
@@ -603,7 +601,7 @@ def test_a_joint_configuration_needs_both_majorities(others: str, enough: bool) 
     assert leader.is_leader == enough
 
 
-def test_the_final_configuration_follows_when_the_joint_one_is_committed() -> None:
+def test_final_configuration_follows_joint_commit() -> None:
     leader = make_leader()
     propose(leader, JOINT)
     assert (leader.is_changing, leader.needs_final_configuration) == (True, False)
@@ -615,7 +613,7 @@ def test_the_final_configuration_follows_when_the_joint_one_is_committed() -> No
     assert (leader.is_changing, leader.needs_final_configuration) == (False, False)
 
 
-def test_a_removed_leader_leads_until_the_final_configuration_is_committed_without_it() -> None:
+def test_removed_leader_stays_until_final_commit() -> None:
     leader, two, three = make_leader(), make_raft(own_id="2"), make_raft(own_id="3")
     propose(leader, members("234", old="123"))
     replicate(leader, two, three)
@@ -626,7 +624,7 @@ def test_a_removed_leader_leads_until_the_final_configuration_is_committed_witho
     assert (leader.commit_index, leader.is_removed) == (index, True)
 
 
-def test_a_new_leader_completes_the_change_that_it_finds_in_its_log() -> None:
+def test_new_leader_completes_pending_change() -> None:
     raft, peers = make_raft(), [make_raft(own_id="2"), make_raft(own_id="4")]
     raft.step_append_entries(AppendEntries("2", 1, 0, 0, 0, Terms(1, (1,)), [(1, JOINT)]), 0.0)
     elect(raft, *peers, now=1.0)
@@ -635,15 +633,15 @@ def test_a_new_leader_completes_the_change_that_it_finds_in_its_log() -> None:
 
 
 @pytest.mark.parametrize("own_id", ["1", "6"], ids=["member", "not a member"])
-def test_a_peer_votes_for_and_follows_others_whatever_its_own_configuration_is(own_id: str) -> None:
-    """A newer configuration may not have arrived here yet."""
+def test_accepts_candidate_and_leader_outside_configuration(own_id: str) -> None:
+    """The peer's own configuration may be stale."""
     raft = make_raft(own_id=own_id)
     assert raft.step_request_vote(RequestVote("7", 1, 0, 0), 0.0) == VoteReply(1, True)
     assert raft.step_append_entries(append(1, 0, 0, 1, leader="7"), 0.0) == AppendReply(1, True)
 
 
-def test_a_peer_that_hears_a_leader_ignores_candidates() -> None:
-    """Removed peers hear no leader, so they start elections. They must not disturb the cluster."""
+def test_leader_lease_rejects_vote_requests() -> None:
+    """Removed peers receive no heartbeats, so they campaign. They must not disrupt the cluster."""
     leader, follower = make_leader(), make_raft(own_id="2")
     replicate(leader, follower)
     for raft in (leader, follower):
@@ -654,7 +652,7 @@ def test_a_peer_that_hears_a_leader_ignores_candidates() -> None:
 # --- 7: snapshots ---------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_sends_a_snapshot_in_place_of_entries_that_it_no_longer_has() -> None:
+def test_leader_sends_snapshot_for_compacted_entries() -> None:
     leader, follower = make_leader(1, 1, 1), make_raft(own_id="2")
     replicate(leader, make_raft(own_id="3"))
     leader.log.compact(3)
@@ -667,33 +665,33 @@ def test_a_leader_sends_a_snapshot_in_place_of_entries_that_it_no_longer_has() -
 
 
 @pytest.mark.parametrize(("snapshot_term", "last_index"), [(1, 3), (2, 2)])
-def test_entries_after_a_snapshot_stay_only_if_the_log_has_its_last_entry(snapshot_term: int, last_index: int) -> None:
+def test_snapshot_retains_only_matching_suffix(snapshot_term: int, last_index: int) -> None:
     raft = make_raft(1, 1, 1)
     assert raft.step_install_snapshot("2", 2, 2, 0.0) is SnapshotReply.NEEDED
     raft.snapshot_installed(2, snapshot_term, (0, members("123")))
     assert (raft.log.snapshot_index, raft.log.last_index, raft.commit_index) == (2, last_index, 2)
 
 
-def test_a_snapshot_of_committed_entries_is_not_needed() -> None:
+def test_ignores_snapshot_of_committed_entries() -> None:
     raft = make_raft(1, 1, 1)
     raft.step_append_entries(append(1, 3, 1, commit=2), 0.0)
     assert raft.step_install_snapshot("2", 1, 2, 0.0) is SnapshotReply.NOT_NEEDED
 
 
-def test_a_snapshot_brings_its_configuration() -> None:
+def test_snapshot_restores_configuration() -> None:
     raft = make_raft()
     raft.snapshot_installed(5, 1, (4, members("145")))
     assert raft.configuration == members("145")
 
 
-def test_the_last_entry_of_a_snapshot_counts_in_votes_and_appends() -> None:
+def test_votes_and_appends_use_snapshot_position() -> None:
     raft = make_raft(term=2)
     raft.snapshot_installed(5, 2, (0, members("123")))
     assert raft.step_request_vote(RequestVote("2", 3, 4, 2), 0.0) == VoteReply(3, False)
     assert raft.step_append_entries(append(3, 5, 2, 3), 0.0) == AppendReply(3, True)
 
 
-def test_an_append_may_begin_below_the_snapshot() -> None:
+def test_accepts_append_overlapping_snapshot() -> None:
     raft = make_raft(term=1)
     raft.snapshot_installed(5, 1, (0, members("123")))
     assert raft.step_append_entries(append(1, 2, 1, 1), 0.0) == AppendReply(1, True)
@@ -704,14 +702,7 @@ def test_an_append_may_begin_below_the_snapshot() -> None:
 # --- 8: reads -------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own_term() -> None:
-    leader = make_leader(1, 1)
-    assert not leader.has_committed_in_term
-    replicate(leader, make_raft(own_id="2"))
-    assert leader.has_committed_in_term
-
-
-def test_a_read_waits_until_a_majority_has_answered_the_leader() -> None:
+def test_read_requires_quorum() -> None:
     leader, peers = make_leader(ids="12345"), [make_raft(own_id=peer_id, ids="12345") for peer_id in "23"]
     replicate(leader, *peers)
     read = leader.begin_read()
@@ -721,7 +712,7 @@ def test_a_read_waits_until_a_majority_has_answered_the_leader() -> None:
     assert leader.confirmed_read() == read
 
 
-def test_an_answer_to_an_append_from_before_a_read_does_not_confirm_it() -> None:
+def test_earlier_append_does_not_confirm_read() -> None:
     leader = make_leader()
     send(leader, "2")
     read = leader.begin_read()
@@ -729,7 +720,7 @@ def test_an_answer_to_an_append_from_before_a_read_does_not_confirm_it() -> None
     assert leader.confirmed_read() < read
 
 
-def test_a_read_during_a_membership_change_needs_both_majorities() -> None:
+def test_joint_read_requires_both_majorities() -> None:
     leader = make_leader()
     propose(leader, members("145", old="123"))
     read = leader.begin_read()
@@ -739,7 +730,7 @@ def test_a_read_during_a_membership_change_needs_both_majorities() -> None:
         assert leader.confirmed_read() == confirmed
 
 
-def test_a_read_whose_append_is_lost_is_sent_with_another_one() -> None:
+def test_read_survives_lost_append() -> None:
     leader, follower = make_leader(), make_raft(own_id="2")
     replicate(leader, follower)
     read = leader.begin_read()
@@ -753,7 +744,7 @@ def test_a_read_whose_append_is_lost_is_sent_with_another_one() -> None:
 # --- thesis 9.6: pre-vote -------------------------------------------------------------------------------------------
 
 
-def test_a_peer_that_wins_no_pre_vote_keeps_its_term() -> None:
+def test_failed_pre_vote_keeps_term() -> None:
     raft = make_raft(1, pre_vote=True)
     raft.tick(1.0)
     assert raft.message_to("2", 1.0) == RequestVote("1", 1, 1, 1, True, "there was no leader")
@@ -762,7 +753,7 @@ def test_a_peer_that_wins_no_pre_vote_keeps_its_term() -> None:
     assert (raft.role, raft.current_term, raft.voted_for) == (Role.CANDIDATE, 1, None)
 
 
-def test_a_majority_of_pre_votes_starts_the_election() -> None:
+def test_pre_vote_quorum_starts_election() -> None:
     raft = make_raft(1, pre_vote=True)
     raft.tick(1.0)
     raft.step_vote_reply("2", VoteReply(1, True), 1.0)
@@ -770,14 +761,14 @@ def test_a_majority_of_pre_votes_starts_the_election() -> None:
     assert raft.message_to("2", 1.0) == RequestVote("1", 2, 1, 1, False, "there was no leader")
 
 
-def test_the_new_term_is_above_those_heard_in_the_pre_vote() -> None:
+def test_election_term_exceeds_pre_vote_replies() -> None:
     raft = make_raft(1, pre_vote=True)
     raft.tick(1.0)
     raft.step_vote_reply("2", VoteReply(7, True), 1.0)
     assert raft.current_term == 8
 
 
-def test_a_pre_vote_promises_nothing() -> None:
+def test_pre_vote_is_not_binding() -> None:
     raft = make_raft()
     for candidate in "23":
         request = RequestVote(candidate, 5, 0, 0, is_pre_vote=True)
@@ -785,7 +776,7 @@ def test_a_pre_vote_promises_nothing() -> None:
     assert (raft.current_term, raft.voted_for) == (0, None)
 
 
-def test_a_peer_that_hears_a_leader_or_has_just_voted_refuses_the_pre_vote() -> None:
+def test_rejects_pre_vote_in_lease_or_after_recent_vote() -> None:
     follower, voter = make_raft(), make_raft()
     follower.step_append_entries(append(1), 0.0)
     voter.step_request_vote(RequestVote("2", 1, 0, 0), 0.0)
@@ -795,7 +786,7 @@ def test_a_peer_that_hears_a_leader_or_has_just_voted_refuses_the_pre_vote() -> 
         assert raft.step_request_vote(request, 0.21) == VoteReply(1, True)
 
 
-def test_a_peer_with_a_newer_log_refuses_the_pre_vote_and_stands_itself() -> None:
+def test_more_up_to_date_peer_rejects_pre_vote_and_campaigns() -> None:
     raft = make_raft(1, 1, pre_vote=True)
     assert raft.step_request_vote(RequestVote("2", 1, 1, 1, is_pre_vote=True), 0.0) == VoteReply(1, False)
     assert (raft.role, raft.in_pre_vote) == (Role.CANDIDATE, True)

@@ -1,1 +1,1 @@
-"""The sans-I/O server: frames and the time come in, frames go out."""
+"""The sans-I/O server: frames and the current time go in, and frames come out."""

@@ -49,8 +49,6 @@ from zmqraft.server.engine.promotion import Promotion
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.engine.status import Counters, log_status, raft_status, shared_settings
 
-__all__ = ["Changes", "Engine"]
-
 logger = logging.getLogger(__name__)
 
 #: Identity, message id, type and secret.

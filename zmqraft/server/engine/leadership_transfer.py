@@ -32,8 +32,6 @@ from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.fast_path import FastPath
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 
-__all__ = ["LeadershipTransfer", "TransferRequests"]
-
 logger = logging.getLogger(__name__)
 
 #: Delay between sending the notice and stepping down, in seconds: about the time that the notice needs to arrive.

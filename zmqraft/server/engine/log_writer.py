@@ -20,8 +20,6 @@ from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 
-__all__ = ["BackgroundSync", "LogWriter"]
-
 logger = logging.getLogger(__name__)
 
 

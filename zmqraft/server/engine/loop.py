@@ -16,8 +16,6 @@ from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers.outbound import LinkAction
 
-__all__ = ["APPLY_SIZE_MAX", "Host", "HostLoop"]
-
 logger = logging.getLogger(__name__)
 
 #: Approximate maximum size of a batch passed to the state machine, in bytes.

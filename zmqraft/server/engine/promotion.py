@@ -1,8 +1,9 @@
-"""Decides when a leader makes learners members.
+"""Promotion of learners to voting members.
 
-A new peer needs a leader to be admitted. If a quorum depended on it before that, the cluster would be stuck for good.
-So the leader first polls each new peer at its future url (compare section 4.2.1 of Ongaro's thesis). That applies to an
-operator's change, and to the peers in the leader's own list, which it adds by itself unless they were ever removed.
+A new peer cannot be admitted without a leader. If a quorum depended on it before its admission, the cluster would be
+permanently unavailable. The leader therefore first polls each new peer at its future URL (compare thesis §4.2.1). This
+applies to an operator's changes, and to the peers in the leader's own peer list, which it adds automatically unless
+they were ever removed.
 """
 
 from __future__ import annotations
@@ -17,35 +18,33 @@ from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, cha
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, Report
 
-__all__ = ["Promotion"]
-
-#: If new peers make no progress for this many seconds, a change goes ahead, provided that no quorum needs them.
+#: If new peers make no progress for this many seconds, a change proceeds anyway, provided that no quorum needs them.
 _GRACE_PERIOD = 1.0
-#: Otherwise it is refused after this many seconds.
+#: If a quorum does need them, the change is rejected after this many seconds.
 _TIMEOUT = 8.0
 
 
 def _is_ready(peer_id: str, report: Report) -> bool:
-    # After a promotion that was never committed, the peer takes itself for a member, and no longer copies the log.
+    # After a promotion that was never committed, the peer considers itself a member and stops catching up.
     was_promoted = peer_id in report.configuration and peer_id not in report.configuration.voters[0]
     return report.record.is_admitted and (report.is_caught_up or was_promoted)
 
 
 class Promotion:
-    """The peers that are about to become members. Times are in seconds."""
+    """The leader's decisions on when to add learners. Times are in seconds."""
 
-    def __init__(self, raft: Raft, settings: Settings, identities: Identities, survey: Poller) -> None:
+    def __init__(self, raft: Raft, settings: Settings, identities: Identities, poller: Poller) -> None:
         self._raft = raft
         self._listed = dict(settings.peer_urls)
         self._identities = identities
-        self._poller = survey
-        # The change that waits, what its peers had copied when that last changed, and when that was.
+        self._poller = poller
+        # The pending change, the bytes copied by each of its new peers, and when that last changed.
         self._change: ClusterConfiguration | None = None
         self._copied: dict[str, int] = {}
         self._progress_at = 0.0
 
     def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
-        """Return the urls, by id, of the peers that this peer's list or ``change`` would make members."""
+        """Return the URLs of the peers that the peer list or ``change`` would add, by id."""
         return self._new_listed() | ({} if change is None else self._awaited(change, now))
 
     def _new_listed(self) -> dict[str, str]:
@@ -54,18 +53,18 @@ class Promotion:
         return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
 
     def _awaited(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
-        """Return the peers that a change adds, and the members in it that may not be admitted."""
+        """Return the peers that a change adds, and its existing members that may not be admitted."""
         if not change.is_joint:
             return {}
         rejections = self._identities.rejections(now)
-        unheard = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
+        unmatched = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
         return {
             peer_id: url
             for peer_id, url in change.peers
             if peer_id != self._raft.id
             and (
                 peer_id not in self._raft.configuration
-                or peer_id in unheard
+                or peer_id in unmatched
                 or rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
             )
         }
@@ -79,29 +78,29 @@ class Promotion:
         change = None
         for peer_id, url in self._new_listed().items():
             if peer_id in ready:
-                # The list may contradict the members, for example by giving the url of one to a new id.
+                # The list may conflict with the configuration, for example by reusing a member's URL for a new id.
                 with contextlib.suppress(ChangeRefusedError):
                     change = change_to(raft.configuration, [*(change or raft.configuration).peers, (peer_id, url)])
         return change
 
     def may_begin(self, change: ClusterConfiguration, now: float) -> bool:
-        """Return whether an operator's change may be appended now.
+        """Return whether an operator's change may be proposed now.
 
         Raises:
-            ChangeRefusedError: A quorum would need peers that are not admitted, and they make no progress.
+            ChangeRefusedError: A quorum would need peers that are not admitted and are making no progress.
         """
         raft, reports = self._raft, self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
         missing = self._awaited(change, now).keys() - admitted
         if not missing:
             return True
-        # Keeping up with new writes is no progress: such a peer waits for something else, perhaps for this change.
+        # Keeping up with new writes is not progress: such a peer is blocked by something else, possibly this change.
         copied = {id: each.copied_size for id, each in reports.items() if id in missing and not each.is_caught_up}
         if change is not self._change or copied != self._copied:
             self._change, self._copied, self._progress_at = change, copied, now
         responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + REPORT_TTL / 2}
         if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
-            # A member that recovers may be waiting for this very change, if it removes a dead one.
+            # A recovering member may itself be waiting for this change, if it removes a failed member.
             return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
         if now < self._progress_at + _TIMEOUT:
             return False

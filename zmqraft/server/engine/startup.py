@@ -1,6 +1,6 @@
-"""Restores the core of a peer from its data after a start.
+"""Recovery of the Raft core from a peer's durable state at startup.
 
-See docs/protocol.md, "On start". If the state file and the log differ, the log is right.
+See docs/protocol.md, "On start". Where the state file and the log disagree, the log takes precedence.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ def open_raft(
     *,
     is_admitted: bool,
 ) -> Raft:
-    """Return the core for the data of a peer, whose state machine has applied the entries up to ``last_applied``.
+    """Restore the core of a peer whose state machine has applied the entries up to ``last_applied``.
 
-    Raises ConfigurationError if these entries are not in the log, and CorruptionError if the log contains a damaged
-    configuration.
+    Raises:
+        ConfigurationError: The state machine is ahead of the log.
+        CorruptionError: The log contains an invalid configuration.
     """
     if last_applied > log.last_index:
         raise ConfigurationError(
@@ -39,7 +40,7 @@ def open_raft(
         )
     current_term, voted_for = persistence.current_term, persistence.voted_for
     if current_term < log.last_term:
-        # A vote belongs to its term.
+        # A vote is valid only in the term in which it was cast.
         current_term, voted_for = log.last_term, None
     return Raft(
         settings.id,
@@ -69,20 +70,20 @@ def open_raft(
 
 
 def _is_configuration_known(log: LogBase) -> bool:
-    """Return False if the log begins after a snapshot without a configuration, and does not contain one either.
+    """Return False if the snapshot was installed without a configuration, and the log contains none either.
 
     Such snapshots have an unknown context; see `SnapshotContext.unknown`.
     """
     context = log.snapshot.context
-    came_without = context.peers is None and context.requests_forgotten_until > 0
-    return not came_without or any(index >= log.first_index for index in log.config_indexes())
+    is_missing = context.peers is None and context.requests_forgotten_until > 0
+    return not is_missing or any(index >= log.first_index for index in log.config_indexes())
 
 
 def recover_configurations(settings: Settings, log: LogBase, persistence: PersistenceBase) -> ConfigurationHistory:
-    """Return the configurations in the log, after that of the snapshot.
+    """Return the snapshot's configuration, followed by those in the log.
 
-    Without one in the snapshot, the state file has it, or else it follows from the first change. The peer's own list
-    may have been edited, so it counts only if nothing is stored.
+    If the snapshot has none, the base comes from the state file, or else is derived from the first change. The
+    configured peer list may have been edited, so it is used only if nothing is stored.
     """
     later: list[tuple[int, ClusterConfiguration]] = []
     for index in log.config_indexes():

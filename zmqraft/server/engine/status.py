@@ -17,8 +17,6 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.config.validation import camel_case
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
-__all__ = ["ENTRIES", "SECONDS", "Counters", "Histogram", "log_status", "raft_status", "shared_settings"]
-
 #: Bucket upper bounds for histograms of durations and of entry counts.
 SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
