@@ -85,7 +85,7 @@ def test_updates_require_majority_with_free_space() -> None:
     cluster.run(2.0)
     cluster.commit(b"two have room")
     set_room([other], is_there=False)
-    assert f"nearly full: {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
+    assert f"nearly full are those of {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
     set_room([one], is_there=True)
     cluster.run(2.0)
     cluster.commit(b"two have room again")
