@@ -26,6 +26,15 @@ class LogTerms:
         self.reset(snapshot_index, snapshot_term)
         self.append(snapshot_index if last_index is None else last_index, runs)
 
+    def reset(self, snapshot_index: int, snapshot_term: int) -> None:
+        """Replace the whole log with a snapshot."""
+        self.snapshot_index = snapshot_index
+        self.snapshot_term = snapshot_term
+        self.last_index = snapshot_index
+        # The first index of each term that starts after the snapshot. Earlier entries have the snapshot's term.
+        self._firsts: list[int] = []
+        self._terms: list[int] = []
+
     @property
     def first_index(self) -> int:
         """The index of the first entry after the snapshot."""
@@ -76,15 +85,6 @@ class LogTerms:
         run = bisect_right(self._firsts, index)
         del self._firsts[:run], self._terms[:run]
         self.snapshot_index, self.snapshot_term = index, term
-
-    def reset(self, snapshot_index: int, snapshot_term: int) -> None:
-        """Replace the whole log with a snapshot."""
-        self.snapshot_index: int = snapshot_index
-        self.snapshot_term: int = snapshot_term
-        self.last_index: int = snapshot_index
-        # The first index of each term that starts after the snapshot. Earlier entries have the snapshot's term.
-        self._firsts: list[int] = []
-        self._terms: list[int] = []
 
     def find_conflict(self, runs: Iterable[tuple[int, int]], last_index: int) -> int | None:
         """Return the first index at which both logs have entries with different terms (§5.3), or None.

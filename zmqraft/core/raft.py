@@ -67,8 +67,7 @@ from zmqraft.errors import InvariantError
 
 logger = logging.getLogger(__name__)
 
-#: A leader replicates to a removed peer until it has learned of its removal, for at most this many maximum election
-#: timeouts.
+#: Upper bound, in maximum election timeouts, on how long a leader keeps replicating to a removed peer.
 _LEAVING_TIMEOUTS = 10
 
 #: Lifetime of `Raft.disk_allowance` in seconds, and its upper bound in maximum election timeouts.
@@ -166,8 +165,7 @@ class Raft:
         #: not pass in requests from leaders or candidates.
         self.is_admitted = is_admitted
         self.role = self._passive_role
-        #: Ids of all peers ever removed by a configuration change, committed or not. The host persists and extends
-        #: this.
+        #: Ids of all peers ever removed by a change, committed or not. The host persists and extends this set.
         self.removed: set[str] = set()
         self._note_removals(configurations)
         #: The leader's replication state for each follower, including those in `leaving`. It is recreated on every
@@ -251,7 +249,7 @@ class Raft:
 
     @property
     def is_changing(self) -> bool:
-        """Whether a configuration change is in progress. Only one may be at a time (§6)."""
+        """Whether a configuration change is in progress. Changes must not overlap (§6)."""
         return self.configuration.is_joint or self.configurations.current_index > self.commit_index
 
     @property
@@ -302,7 +300,8 @@ class Raft:
     def _in_leader_lease(self, now: float) -> bool:
         """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
 
-        If so, this peer rejects vote requests. The leader itself counts as active while a quorum responds to it.
+        If so, this peer rejects vote requests. The leader itself counts as active while a quorum responds to it. The
+        lease only prevents disruptive elections: reads never rely on it.
         """
         if self.is_leader:
             return self._quorum_contact_at(now) >= now - self._timing.election_min - self.disk_allowance
