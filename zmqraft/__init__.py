@@ -1,12 +1,12 @@
-"""Python objects with the same state on several machines, kept by the Raft protocol.
+"""Replicated Python objects, kept consistent across machines by the Raft consensus protocol.
 
-Derive your class from `Replicated`, mark the methods that change it with `command`, and pass an object to a `Peer`::
+Subclass `Replicated`, decorate the methods that modify it with `command`, and pass an instance to a `Peer`::
 
     with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         peer.apply(counter.add, 5)
 
-`zmqraft.asyncio` has the same classes for asyncio. The layers below are in `zmqraft.server`, `zmqraft.client`,
-`zmqraft.api` and `zmqraft.protocol`. Errors that only those raise are in `zmqraft.errors`.
+`zmqraft.asyncio` provides the same classes for asyncio. The lower-level APIs are in `zmqraft.server`, `zmqraft.client`,
+`zmqraft.api` and `zmqraft.protocol`. `zmqraft.errors` defines all exceptions.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ __version__ = "0.2.0"
 
 
 def __getattr__(name: str) -> Any:
-    """Import the replicated objects when one of them is used, so that the ``zmqraft`` command starts fast."""
+    """Import `zmqraft.replicated` lazily, so that the ``zmqraft`` command starts quickly."""
     if name in __all__:
         return getattr(importlib.import_module("zmqraft.replicated"), name)
     raise AttributeError(f"module 'zmqraft' has no attribute {name!r}")

@@ -1,6 +1,6 @@
-"""Every exception that a user of zmqraft may see, grouped by when it occurs.
+"""The exceptions that zmqraft raises. All of them derive from `ZmqRaftError`.
 
-A message says what is wrong (with the value), where (file, offset, peer or setting), and what to do about it.
+Each message states what is wrong (with the value), where (file, offset, peer or setting), and how to fix it.
 """
 
 from __future__ import annotations
@@ -9,43 +9,47 @@ import reprlib
 
 
 class ZmqRaftError(Exception):
-    """The base class of all exceptions in zmqraft."""
+    """Base class of all zmqraft exceptions."""
 
 
 # --- configuration --------------------------------------------------------------------------------------------------
 
 
 class ConfigurationError(ZmqRaftError, ValueError):
-    """A setting, a configuration file or a command line is wrong. The message names the setting and the value."""
+    """A setting, argument, configuration file or command line is invalid. The message names it and its value."""
 
 
-# --- on the wire: whose fault it is ---------------------------------------------------------------------------------
+# --- protocol -------------------------------------------------------------------------------------------------------
 
 
 class ProtocolError(ZmqRaftError):
-    """A message does not follow the protocol."""
+    """Base class of errors about messages that violate the wire protocol."""
 
 
 class LocalProtocolError(ProtocolError, ValueError):
-    """This side tried to send something that the protocol does not allow. Nothing was sent."""
+    """The caller tried to send a message that the protocol does not allow. Nothing was sent."""
 
 
 class RemoteProtocolError(ProtocolError):
-    """The other side sent a malformed message. The receiver drops and counts it."""
+    """A received message is malformed. Peers and clients drop and count such messages."""
 
 
-# --- on disk --------------------------------------------------------------------------------------------------------
+# --- storage --------------------------------------------------------------------------------------------------------
 
 
 class StorageError(ZmqRaftError):
-    """A data directory or a file in it cannot be used."""
+    """The data directory, or a file in it, cannot be used."""
 
 
 class CorruptionError(StorageError):
-    """Stored data is damaged, and a repair could lose acknowledged entries.
+    """Stored data is corrupt, and repairing it locally could lose acknowledged entries.
 
-    The message names the file, the offset if it is known, and the remedy. Programs can read the same from ``path``,
-    ``offset`` (in bytes from the start of the file) and ``index`` (of the entry). Each is None if unknown.
+    The message names the file and the remedy.
+
+    Attributes:
+        path: The path of the corrupt file, or None if unknown.
+        offset: The byte offset of the corruption in the file, or None if unknown.
+        index: The log index of the affected entry, or None if unknown.
     """
 
     def __init__(
@@ -58,35 +62,38 @@ class CorruptionError(StorageError):
 
 
 class StorageFailedError(StorageError):
-    """An earlier write or sync failed, so nothing more is written to these files.
+    """A write or ``fsync`` has failed, so the storage accepts no further writes.
 
-    Do not repeat a failed sync: the kernel may have dropped the data and report success the next time. Restart the peer
-    instead. It then checks what is really on disk.
+    Retrying ``fsync`` is unsafe: the kernel may have discarded the data, and would then report success. Restart the
+    peer instead, which recovers from what is actually on disk.
     """
 
 
-# --- in a running peer ----------------------------------------------------------------------------------------------
+# --- peer failures --------------------------------------------------------------------------------------------------
 
 
 class InvariantError(ZmqRaftError):
-    """Something contradicts Raft. The peer stops, because going on could lose acknowledged entries."""
+    """A Raft invariant was violated. The peer stops, because continuing could lose acknowledged entries."""
 
 
 class PeerFailedError(ZmqRaftError):
-    """The peer has stopped because of an error, which is the ``__cause__`` of this one."""
+    """The peer has stopped because of an error, which is available as ``__cause__``."""
 
 
-# --- in a client ----------------------------------------------------------------------------------------------------
+# --- requests -------------------------------------------------------------------------------------------------------
 
 
 class RequestError(ZmqRaftError):
-    """A client's request did not succeed."""
+    """Base class of errors about a failed request."""
 
 
 class NotLeaderError(RequestError):
-    """The peer is not the leader.
+    """The request needs the leader, but was sent to another peer.
 
-    ``leader_id`` is the leader that it knows, or None.
+    `~zmqraft.client.ZmqRaftClient` follows the leader and does not raise this.
+
+    Attributes:
+        leader_id: The id of the leader, or None if the peer does not know one.
     """
 
     def __init__(self, leader_id: str | None, message: str | None = None) -> None:
@@ -95,31 +102,36 @@ class NotLeaderError(RequestError):
 
 
 class AccessDeniedError(RequestError):
-    """The key of this program does not allow the request. Nothing was changed.
+    """The role of the caller's key does not permit the request. Nothing was changed.
 
-    The message names the role of the key, and the one that the request needs.
+    The message names the key's role and the required role.
     """
 
 
 class NotSupportedError(RequestError):
-    """The peer cannot do this, because it runs zmq-raft or an earlier version of zmqraft."""
+    """The peer does not support the request, because it runs zmq-raft or an older version of zmqraft."""
 
 
 class RequestExpiredError(RequestError):
-    """The request id is too old, or too far in the future. Repeating the request with the same id never succeeds."""
+    """The timestamp in the request id is too old or too far in the future.
+
+    Retrying with the same id cannot succeed. If the id is recent, check the clocks of the client and the leader.
+    """
 
 
 class DiskFullError(RequestError):
-    """The leader accepts no updates, because disks of the cluster are nearly full.
+    """The leader is rejecting updates because the cluster is low on disk space.
 
-    This attempt has changed nothing. Repeat the update with the same request id when there is room again.
+    This attempt changed nothing. Free some space, then retry with the same request id.
     """
 
 
 class ConfigUpdateRefusedError(RequestError):
-    """The leader refused to change the members, or to keep entries for a consumer. Nothing was changed.
+    """The leader rejected a membership change or a consumer update. Nothing was changed.
 
-    ``name`` is the type of the error, and ``reason`` is the leader's explanation.
+    Attributes:
+        name: The error type that the leader reported.
+        reason: The leader's explanation.
     """
 
     def __init__(self, name: str, reason: str) -> None:
@@ -129,24 +141,29 @@ class ConfigUpdateRefusedError(RequestError):
 
 
 class ConfigUpdateInProgressError(RequestError):
-    """Another membership change is in progress. Nothing was changed. Try again when that one is complete."""
+    """Another membership change is in progress. Nothing was changed; retry once it has completed."""
 
 
 class RequestTimeoutError(RequestError, TimeoutError):
-    """The deadline of a request has passed.
+    """A request did not complete within its timeout. This is also a built-in `TimeoutError`.
 
-    An update may or may not have been committed. You can safely repeat it with the same request id. If it is known why
-    the peers do not answer, ``problem`` says so, and the message contains it.
+    An update that timed out may or may not have been committed. Retrying it with the same request id is safe.
+
+    Attributes:
+        problem: The likely cause, such as a missing leader or a refused connection, or None if unknown. The message
+            includes it.
     """
 
     problem: str | None = None
 
 
 class ResultForgottenError(RequestError):
-    """An update was applied, but the state machine's result for it is no longer known.
+    """An update was applied, but its result is no longer available.
 
-    That happens if the update was repeated after it had been applied, or if a snapshot contained it. ``index`` is the
-    index of its entry.
+    This happens if the update is retried after it was applied, or if the peer received it as part of a snapshot.
+
+    Attributes:
+        index: The log index of the update.
     """
 
     def __init__(self, index: int) -> None:
@@ -155,13 +172,14 @@ class ResultForgottenError(RequestError):
 
 
 class OutOfOrderError(RequestError):
-    """A stream of entries has a gap or went back. It is closed. Start a new one after the last good index."""
+    """An entry stream skipped entries or went backward, and was closed. Start a new one from its ``last_index``."""
 
 
 class CompactedError(RequestError):
-    """The peers have deleted entries that a consumer has not read.
+    """Log compaction has removed entries that a consumer had not read yet.
 
-    The message says which. ``first_index`` is the index of the first entry that is left.
+    Attributes:
+        first_index: The index of the first entry that is still in the log.
     """
 
     def __init__(self, message: str, first_index: int) -> None:
@@ -173,40 +191,47 @@ class ClosedError(RequestError):
     """The client, socket, stream or peer is closed."""
 
 
-# --- in a program with replicated objects -----------------------------------------------------------------------------
+# --- replicated objects -----------------------------------------------------------------------------------------------
 
 
 class CommandError(ZmqRaftError):
-    """A command or query has failed, with an exception that the caller's program does not have.
+    """A command or query failed, and the original exception cannot be raised in the caller's process.
 
-    Or it had no effect, because not every member of the cluster knows the command, or a class in its arguments, yet.
+    Either this process does not have the exception's class, or the command was rejected without any effect, because
+    some members do not support it or a class in its arguments yet.
     """
 
 
 class OutcomeUnknownError(RequestTimeoutError):
-    """The deadline of a command has passed, but it may still take effect.
+    """A command timed out, but may still take effect.
 
-    To be sure, repeat the call with the same request id: ``peer.options(request_id=error.request_id).apply(...)``. It
-    takes effect only once, and you get its result.
+    Retry it with the same request id. The command takes effect only once, and the retry returns its result::
+
+        try:
+            total = peer.apply(counter.add, 5)
+        except OutcomeUnknownError as error:
+            total = peer.options(request_id=error.request_id).apply(counter.add, 5)
+
+    Attributes:
+        request_id: The request id of the command.
     """
 
     def __init__(self, request_id: bytes) -> None:
         super().__init__(
-            "the command was not confirmed in time, and may still take effect; to be sure, repeat it with "
-            "options(request_id=error.request_id)"
+            "the command timed out, but may still take effect; retry it with options(request_id=error.request_id)"
         )
         self.request_id = request_id
 
 
 class ReplicaFailedError(RequestError):
-    """The objects of this peer cannot be used, because their state is not that of the other peers.
+    """This peer's objects are unusable, because their state has diverged from that of the other peers.
 
     The peer still votes and stores entries.
     """
 
 
 class LeaseLostError(ZmqRaftError):
-    """A lock could not be renewed in time, so another program may hold it now."""
+    """A lock's lease expired before it could be renewed, so another process may hold the lock."""
 
 
 # --- formatting values ----------------------------------------------------------------------------------------------
@@ -225,12 +250,12 @@ _shown.maxlevel = 9
 
 
 def shown(value: object) -> str:
-    """Format a value for an error message, like `repr` but in at most 100 characters. Never raises.
+    """Return the `repr` of a value for an error message, truncated to 100 characters. Never raises.
 
-    The value may come from an untrusted sender, so only a part of a long or deeply nested value is formatted.
+    The value may be untrusted, so only part of a long or deeply nested value is formatted.
     """
     try:
         text = _shown.repr(value)
-    except Exception:  # an int of thousands of digits, or a __repr__ that fails
+    except Exception:  # an int with thousands of digits, or a failing __repr__
         text = f"<{type(value).__name__}>"
     return text if len(text) <= _SHOWN_LENGTH_MAX else f"{text[: _SHOWN_LENGTH_MAX - 3]}..."

@@ -22,10 +22,10 @@ import zmqraft.asyncio
 import zmqraft.client
 from support.command import WAIT_TIMEOUT_S
 
-#: Methods that return a stream, or another client, at once.
+#: Synchronous methods that return a stream or another client.
 _STREAMS = {"options", "request_entries", "request_updates"}
-#: Methods that return at once, also in asyncio.
-_AT_ONCE = {"add_urls", "off", "on", "once", "set_urls"}
+#: Other methods that are synchronous in asyncio too.
+_SYNCHRONOUS = {"add_urls", "off", "on", "once", "set_urls"}
 _END = object()
 
 
@@ -37,7 +37,7 @@ class Proxy:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._target, name)
-        if name in _AT_ONCE:
+        if name in _SYNCHRONOUS:
             return value
         if name == "batches":
             return lambda: _iterated(value)
@@ -77,7 +77,7 @@ def _coroutine_of(method: Callable[..., Any]) -> Callable[..., Coroutine[Any, An
 
 
 class Clients:
-    """The classes of one kind of client, such as ``clients.ZmqRaftClient(...)``."""
+    """The blocking or the asyncio client classes, as in ``clients.ZmqRaftClient(...)``."""
 
     def __init__(self, kind: str) -> None:
         self._module: ModuleType = zmqraft.client if kind == "blocking" else zmqraft.asyncio
@@ -94,7 +94,7 @@ class Clients:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until a condition holds. The test has a deadline of its own."""
+    """Wait until a condition holds. `Clients.run` enforces the timeout."""
     while not condition():
         await asyncio.sleep(0.002)
 
@@ -107,7 +107,7 @@ async def _without_leaked_tasks(scenario: Coroutine[Any, Any, None]) -> None:
     loop.set_default_executor(ThreadPoolExecutor(32))
     await asyncio.wait_for(scenario, 1.5 * WAIT_TIMEOUT_S)
     gc.collect()
-    # This may have found asynchronous generators, which close in tasks of their own.
+    # Collected async generators are finalized in tasks of their own.
     for _ in range(3):
         await asyncio.sleep(0)
     assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -116,7 +116,7 @@ async def _without_leaked_tasks(scenario: Coroutine[Any, Any, None]) -> None:
 
 @contextlib.contextmanager
 def no_leaks(count_descriptors: bool = True) -> Any:
-    """Fail if there are more client threads, or more descriptors if they are counted, than before."""
+    """Fail if the block leaks client threads or, optionally, file descriptors."""
     zmq.Context.instance()  # opens descriptors that stay open
     with contextlib.closing(zmq.Context.instance().socket(zmq.DEALER)):
         pass

@@ -1,6 +1,6 @@
-"""Scripted peers that answer clients over real sockets. They run no Raft and share one log.
+"""Scripted peers that serve clients over real sockets. They share one log and do not run Raft.
 
-Each peer has a ROUTER and a PUB socket in its own thread. `FakePeer.script` replaces its answers by message type.
+Each peer has a ROUTER and a PUB socket in its own thread. `FakePeer.script` overrides its replies by message type.
 """
 
 from __future__ import annotations
@@ -28,6 +28,10 @@ Frames: TypeAlias = "list[bytes]"
 Script: TypeAlias = "Callable[[Frames], list[Frames]]"
 
 
+def numbers(count: int) -> list[bytes]:
+    return [b"%d" % number for number in range(count)]
+
+
 class FakePeers:
     def __init__(self, count: int, secret: bytes) -> None:
         self.secret = secret
@@ -35,9 +39,7 @@ class FakePeers:
         self.leader: str | None = "1"
         self.log: list[LogEntry] = []
         self.index_by_id: dict[bytes, int] = {}
-        #: Whether the leader publishes committed entries.
-        self.publishes = True
-        #: Whether the peers take many updates in one message, as ours do and those of zmq-raft do not.
+        #: Whether the peers advertise the zmqraft extensions, such as batched updates.
         self.is_zmqraft = False
         self.entries_per_reply = 100
         self.first_index = 1
@@ -55,8 +57,8 @@ class FakePeers:
     def __getitem__(self, peer_id: str) -> FakePeer:
         return self.peers[peer_id]
 
-    def commit(self, data: bytes, request_id: bytes | None = None, *, publish: bool | None = None) -> int:
-        """Append an entry and publish it, unless its id is known. Return its index."""
+    def commit(self, data: bytes, request_id: bytes | None = None, *, publish: bool = True) -> int:
+        """Append and publish an entry, unless its id is a duplicate. Return its index."""
         with self.lock:
             index = len(self.log) + 1
             if request_id is None:
@@ -66,7 +68,7 @@ class FakePeers:
             entry = LogEntry(index, 1, EntryType.STATE, request_id, data)
             self.log.append(entry)
             self.index_by_id[request_id] = index
-            if self.leader is not None and (self.publishes if publish is None else publish):
+            if self.leader is not None and publish:
                 self.peers[self.leader].publish([entry])
             return index
 
@@ -77,14 +79,14 @@ class FakePeers:
 
 
 class FakePeer:
-    """One peer. After `stop`, `start` brings it back at the same urls."""
+    """One scripted peer. It can be restarted at the same URLs."""
 
     def __init__(self, peers: FakePeers, peer_id: str) -> None:
         self.id = peer_id
         self.url, self.pub_url = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
         #: The types of received messages, with the frames after the secret.
         self.received: list[tuple[bytes, Frames]] = []
-        #: If True, the peer reads messages but does not answer.
+        #: Whether the peer reads messages without replying.
         self.silent = False
         self.script: dict[bytes, Script] = {}
         self._peers = peers
@@ -114,13 +116,11 @@ class FakePeer:
             self._wake.close()
             self._woken.close()
 
-    def publish(self, entries: list[LogEntry], *, last_applied: int | None = None, secret: bytes | None = None) -> None:
-        """Publish entries, or a heartbeat if there are none."""
-        last = last_applied if last_applied is not None else entries[-1].index
+    def publish(self, entries: list[LogEntry], *, secret: bytes | None = None) -> None:
+        """Publish entries, optionally with another cluster's secret."""
+        last = entries[-1].index
         frames = [entry.to_bytes() for entry in entries]
-        self.publish_frames(
-            Protocols.STATE_BROADCAST.encode_request(self._peers.secret if secret is None else secret, 1, last, frames)
-        )
+        self.publish_frames(Protocols.STATE_BROADCAST.encode_request(secret or self._peers.secret, 1, last, frames))
 
     def publish_frames(self, frames: Frames) -> None:
         if self._thread is not None:
@@ -163,10 +163,10 @@ class FakePeer:
                 identity, *message = router.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            for reply in self._answer(identity, message):
+            for reply in self._respond(identity, message):
                 router.send_multipart([identity, message[0], *reply])
 
-    def _answer(self, identity: bytes, message: Frames) -> list[Frames]:
+    def _respond(self, identity: bytes, message: Frames) -> list[Frames]:
         message_id, message_type, secret, *arguments = message
         if secret != self._peers.secret:
             return []
@@ -176,17 +176,17 @@ class FakePeer:
         if message_type in self.script:
             return self.script[message_type](arguments)
         with self._peers.lock:
-            leads = self._peers.leader == self.id
-            answers: dict[bytes, Callable[[], list[Frames]]] = {
+            is_leader = self._peers.leader == self.id
+            handlers: dict[bytes, Callable[[], list[Frames]]] = {
                 b"^": lambda: [self.cluster_info()],
                 b"%": lambda: [self._log_info()],
                 b"*": lambda: [Protocols.REQUEST_BROADCAST_URL.encode_response(self.pub_url)],
-                b"=": lambda: [self._update(message_id, arguments[0], leads)],
-                b"zmqraft.updates": lambda: [self._updates(arguments, leads)],
-                b"<": lambda: self._entries((identity, message_id), arguments, leads),
+                b"=": lambda: [self._update(message_id, arguments[0], is_leader)],
+                b"zmqraft.updates": lambda: [self._updates(arguments, is_leader)],
+                b"<": lambda: self._entries((identity, message_id), arguments, is_leader),
             }
-            answer = answers.get(message_type)
-            return answer() if answer is not None else []
+            handler = handlers.get(message_type)
+            return handler() if handler is not None else []
 
     def cluster_info(self) -> Frames:
         leader = self._peers.leader
@@ -201,24 +201,24 @@ class FakePeer:
         leader = self._peers.leader
         return Protocols.REQUEST_LOG_INFO.encode_response(leader == self.id, leader, *numbers)
 
-    def _update(self, request_id: bytes, data: bytes, leads: bool) -> Frames:
-        if not leads:
+    def _update(self, request_id: bytes, data: bytes, is_leader: bool) -> Frames:
+        if not is_leader:
             return Protocols.REQUEST_UPDATE.encode_response(False, self._peers.leader)
         return Protocols.REQUEST_UPDATE.encode_response(True, self._peers.commit(data, request_id))
 
-    def _updates(self, arguments: Frames, leads: bool) -> Frames:
-        if not leads:
+    def _updates(self, arguments: Frames, is_leader: bool) -> Frames:
+        if not is_leader:
             return Protocols.UPDATES.encode_response(False, self._peers.leader)
         indexes = [self._peers.commit(update.data, update.request_id) for update in unpack(0, *arguments)]
         are_consecutive = indexes == [*range(indexes[0], indexes[0] + len(indexes))]
         return Protocols.UPDATES.encode_response(are_consecutive, *indexes[-1:] * are_consecutive)
 
-    def _entries(self, key: tuple[bytes, bytes], arguments: Frames, leads: bool) -> list[Frames]:
+    def _entries(self, key: tuple[bytes, bytes], arguments: Frames, is_leader: bool) -> list[Frames]:
         previous = decode_uint(arguments[0])
         count = decode_uint(arguments[1]) if len(arguments) > 1 and arguments[1] else None
         offset = decode_uint(arguments[2]) if len(arguments) > 2 else 0
         peers = self._peers
-        if count == 0 or not leads:
+        if count == 0 or not is_leader:
             self._streams.pop(key, None)
             return [] if count == 0 else [_entries_reply(0, peers.leader)]
         if previous + 1 < peers.first_index:
@@ -267,7 +267,7 @@ def _bind(bound: zmq.Socket[bytes], url: str) -> None:
 
 @contextlib.contextmanager
 def fake_peers(count: int = 3, *, secret: bytes = SECRET) -> Iterator[FakePeers]:
-    """Run peers, of which "1" leads."""
+    """Run ``count`` peers, with "1" as the leader."""
     peers = FakePeers(count, secret)
     try:
         for peer in peers.peers.values():

@@ -21,7 +21,7 @@ GRACE_S = 0.3
 
 
 class Sink:
-    """Record how a request ended, and the items of a stream."""
+    """Records the outcome of a request and the items of a stream."""
 
     def __init__(self) -> None:
         self.ends: list[object] = []
@@ -49,7 +49,7 @@ class Sink:
 
 @dataclass(frozen=True)
 class Sent:
-    """A message from the session, with the url to which it goes."""
+    """A message from the session, and its destination."""
 
     url: str
     id: bytes
@@ -65,11 +65,11 @@ class Driver:
         self.now = 1000.0
         self.unread: list[Sent] = []
         self.links: list[str | None] = []
-        #: Whether the leader confirms at once that it still leads, and how often the session has asked.
-        self.leader_is_well = False
-        self.check_count = 0
-        #: The urls of the peers that were asked for the leader over the second connection.
-        self.asked: list[str] = []
+        #: Whether probes of the leader get an immediate positive reply, and how many did.
+        self.auto_reply_probes = False
+        self.probe_count = 0
+        #: The URLs that were polled for a new leader.
+        self.polled: list[str] = []
         self._link = session.link
 
     @classmethod
@@ -91,7 +91,7 @@ class Driver:
         peers: list[tuple[str | None, str]] = [(None, URLS[peer_id])]
         return cls(ClientSession(peers, secret=SECRET, timeout=TIMEOUT_S, grace_delay_s=GRACE_S, follows_leader=False))
 
-    # --- the world ------------------------------------------------------------------------------------------------
+    # --- clock and transport --------------------------------------------------------------------------------------
 
     def flush(self) -> list[Sent]:
         """Send all pending messages over the current connection. Return all messages that were not read yet."""
@@ -102,13 +102,13 @@ class Driver:
             assert secret == SECRET
             message = Sent(self.session.url, message_id, message_type, tuple(arguments))
             self.session.sent()
-            if self.leader_is_well and self.session.ready and message_id in self.session._own:
-                self.check_count += 1
-                self.cluster_info(message, "1", leads=True)
+            if self.auto_reply_probes and self.session.ready and message_id in self.session._probes:
+                self.probe_count += 1
+                self.cluster_info(message, "1", is_leader=True)
             else:
                 self.unread.append(message)
         if self.session.others and self.session.take_poll() is not None:
-            self.asked.append(self.session.others[len(self.asked) % len(self.session.others)])
+            self.polled.append(self.session.others[len(self.polled) % len(self.session.others)])
         return self.unread
 
     def _follow_link(self) -> None:
@@ -128,7 +128,7 @@ class Driver:
         return messages[0]
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, and call `tick` whenever the session asks for it."""
+        """Advance the clock, firing the session's timers."""
         end = self.now + seconds
         while (at := self.session.next_time()) is not None and at <= end:
             self.now = max(self.now, at)
@@ -139,7 +139,7 @@ class Driver:
         self.flush()
 
     def lose_leader(self) -> None:
-        """Let the leader be silent until the session tries the next peer, and drop the messages to the old one."""
+        """Let the leader time out, and discard the messages that were sent to it."""
         lost = self.session.url
         self.advance(TIMEOUT_S)
         self.unread = [message for message in self.unread if message.url != lost]
@@ -156,7 +156,7 @@ class Driver:
     # --- replies --------------------------------------------------------------------------------------------------
 
     def reply(self, message: Sent | bytes, protocol: FramesProtocol, *values: object) -> None:
-        """Answer a message over the current connection."""
+        """Reply to a message on the current connection."""
         self.reply_frames(message, *protocol.encode_response(*values))
 
     def reply_frames(self, message: Sent | bytes, *frames: bytes) -> None:
@@ -174,21 +174,31 @@ class Driver:
         self.reply(message, Protocols.REQUEST_UPDATE, False, leader_id)
 
     def cluster_info(
-        self, message: Sent | bytes, leader_id: str | None, *, leads: bool = False, cluster_id: str | None = None
+        self, message: Sent | bytes, leader_id: str | None, *, is_leader: bool = False, cluster_id: str | None = None
     ) -> None:
-        self.reply(message, Protocols.REQUEST_CONFIGURATION, leads, leader_id, PEERS, cluster_id)
+        self.reply(message, Protocols.REQUEST_CONFIGURATION, is_leader, leader_id, PEERS, cluster_id)
 
     def hint(self, leader_id: str | None, *, cluster_id: str | None = None) -> None:
-        """Let another peer say who leads."""
+        """Deliver another peer's reply to a leader poll."""
         frames = Protocols.REQUEST_CONFIGURATION.encode_response(False, leader_id, PEERS, cluster_id)
         self.session.receive_hint([b"\x01", *frames], self.now)
         self.flush()
 
     def find_leader(self, peer_id: str = "1") -> None:
-        """Answer the pending question: the peer that was asked leads."""
-        question = self.read_one(b"^")
-        assert question.url == URLS[peer_id], question
-        self.cluster_info(question, peer_id, leads=True)
+        """Reply to the pending probe as the leader."""
+        probe = self.read_one(b"^")
+        assert probe.url == URLS[peer_id], probe
+        self.cluster_info(probe, peer_id, is_leader=True)
+
+
+def ready(peer_id: str = "1") -> Driver:
+    """Return an idle session that is connected to the leader."""
+    driver = Driver.following(peers=[(None, URLS[peer_id])])
+    sink = driver.update(b"first")
+    driver.find_leader(peer_id)
+    driver.committed(driver.read_one(b"="), 1)
+    assert sink.result == 1
+    return driver
 
 
 def log_entry(index: int, term: int = 1, data: bytes | None = None) -> LogEntry:

@@ -1,4 +1,4 @@
-"""A client in the simulator: a real session, the engines of real peers, and links that break, all in virtual time."""
+"""A real client session in the simulator, with real peer engines and faulty links, in virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
 class BatchSink:
-    """The sinks of updates in one message."""
+    """Distributes the outcome of a batch to one sink per update."""
 
     def __init__(self, sinks: Sequence[Sink]) -> None:
         self.sinks = sinks
@@ -41,16 +41,16 @@ class BatchSink:
 
 
 class ClusterWithClient(SimulatedCluster):
-    """Three peers and a client. Set ``subscription`` to let it receive what the leader publishes."""
+    """Three peers and a client. Set ``subscription`` to deliver the leader's broadcast to it."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(3, seed, trace_kept=100)
         urls = [(None, self.url_of(peer_id)) for peer_id in self.ids]
         self.session = ClientSession(urls, secret=SECRET, timeout=TIMEOUT_S, grace_delay_s=GRACE_S)
         self.subscription: Subscription | None = None
-        self.question_count = 0
+        self.poll_count = 0
         self._loss_random = Random(f"{seed} published")
-        self._turn_at = math.inf
+        self._iterate_at = math.inf
         self.start()
         self._heartbeat()
 
@@ -65,7 +65,7 @@ class ClusterWithClient(SimulatedCluster):
         return request, sink
 
     def update_many(self, count: int) -> list[tuple[bytes, Sink]]:
-        """Start updates in one message. Return their request ids and sinks."""
+        """Start a batch of updates. Return their request ids and sinks."""
         updates = [(new_request_id(1_800_000_000 + self.now), Sink()) for _ in range(count)]
         pairs = [(request_id, encode_command("put", "key", request_id.hex())) for request_id, _ in updates]
         sink = BatchSink([sink for _, sink in updates])
@@ -73,11 +73,11 @@ class ClusterWithClient(SimulatedCluster):
         return updates
 
     def run(self, seconds: float) -> None:
-        self._turn()
+        self._iterate()
         super().run(seconds)
 
-    def _turn(self) -> None:
-        """Do what the client has to do now."""
+    def _iterate(self) -> None:
+        """Run one iteration of the client's driver."""
         session, subscription = self.session, self.subscription
         driven = [session] if subscription is None else [session, subscription, session]
         for each in driven:
@@ -87,21 +87,21 @@ class ClusterWithClient(SimulatedCluster):
             self._send(session.url, f"client {link}", frames, session.receive, lambda link=link: session.link == link)
             session.sent()
         others = session.others
-        if others and (question := session.take_poll()) is not None:
-            self.question_count += 1
-            url = others[self.question_count % len(others)]
-            name = f"question {self.question_count}"
-            self._send(url, name, question, session.receive_hint, lambda: session.others == others)
+        if others and (probe := session.take_poll()) is not None:
+            self.poll_count += 1
+            url = others[self.poll_count % len(others)]
+            name = f"poll {self.poll_count}"
+            self._send(url, name, probe, session.receive_hint, lambda: session.others == others)
         at = min((at for each in driven if (at := each.next_time()) is not None), default=math.inf)
-        assert at > self.now, "the client would be called again and again"
-        if at < self._turn_at:
-            self._turn_at = at
+        assert at > self.now, "the client would busy-loop"
+        if at < self._iterate_at:
+            self._iterate_at = at
             self.at(at, lambda: self._due(at))
 
     def _due(self, at: float) -> None:
-        if at == self._turn_at:
-            self._turn_at = math.inf
-            self._turn()
+        if at == self._iterate_at:
+            self._iterate_at = math.inf
+            self._iterate()
 
     def _send(
         self,
@@ -111,12 +111,12 @@ class ClusterWithClient(SimulatedCluster):
         receive: Callable[[list[bytes], float], None],
         is_wanted: Callable[[], bool],
     ) -> None:
-        """Send a message over a connection, which ends for good when it breaks."""
+        """Send a message on a connection that does not reconnect after it breaks."""
 
         def replied(_peer_id: str, reply: list[bytes]) -> None:
             if is_wanted():
                 receive(reply, self.now)
-                self._turn()
+                self._iterate()
 
         (peer_id,) = (peer_id for peer_id in self.ids if self.url_of(peer_id) == url)
         self.clients[connection] = replied
@@ -144,7 +144,7 @@ class ClusterWithClient(SimulatedCluster):
         def arrive() -> None:
             if subscription.generation == generation:
                 subscription.receive(message, self.now)
-                self._turn()
+                self._iterate()
 
         if self._loss_random.random() >= self.network.loss:
             self.at(self.now + self.network.delay_max, arrive)

@@ -1,21 +1,18 @@
-"""The clients for asyncio, and peers whose state machine runs in an event loop.
+"""The asyncio versions of the peers and clients.
 
-Each class works like the one with the same name in `zmqraft`, `zmqraft.client`, `zmqraft.server` or `zmqraft.api`, but
-is used with ``async``::
+Each class mirrors the class with the same name in `zmqraft`, `zmqraft.client`, `zmqraft.server` or `zmqraft.api`::
 
     async with ZmqRaftClient(urls, secret=secret) as client:
         index = await client.request_update(None, data)
 
-A client belongs to the event loop in which it was created, and needs no thread. You can cancel any call. It leaves no
-request, task or socket behind, and each method says what you know afterwards. If a call is cancelled while it waits for
-room, or while it reads from a stream, nothing has changed.
+A client is bound to the event loop in which it was created, and uses no thread. Every call can be cancelled without
+leaking requests, tasks or sockets. Cancelling a read, or a write that is still waiting for capacity, has no effect on
+the cluster. A write that was already sent may still be committed.
 """
 
 from __future__ import annotations
 
 from zmqraft.asyncio.clients import (
-    EntriesStream,
-    UpdatesStream,
     ZmqProtocolSocket,
     ZmqRaftClient,
     ZmqRaftPeerClient,
@@ -24,6 +21,7 @@ from zmqraft.asyncio.clients import (
 )
 from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
 from zmqraft.asyncio.replicated import Client, Observer, Peer
+from zmqraft.client.io.streams import EntriesStream, UpdatesStream
 
 __all__ = [
     "Client",

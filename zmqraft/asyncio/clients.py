@@ -1,19 +1,15 @@
-"""The asyncio clients. They work like the blocking clients of the same names, with the same arguments and errors.
-
-Any call can be cancelled. If you cancel a question, only the answer is lost. If you cancel an update, it may or may not
-get into the log, and it is safe to repeat it with the same request id.
-"""
+"""The asyncio clients. They have the same arguments and errors as the blocking clients in `zmqraft.client`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
-from typing import Any, TypeVar, cast
+from typing import Any, Self, cast
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io.base import ClientBase, ClusterClientBase, PeerSubBase, SubscriberBase
-from zmqraft.client.io.streams import NONE_YET, EntriesStream, Source, UpdatesStream, iterate
+from zmqraft.client.io.streams import NOT_READY, EntriesStream, Source, UpdatesStream, iterate
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
@@ -32,26 +28,17 @@ from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
-__all__ = [
-    "EntriesStream",
-    "UpdatesStream",
-    "ZmqProtocolSocket",
-    "ZmqRaftClient",
-    "ZmqRaftPeerClient",
-    "ZmqRaftPeerSub",
-    "ZmqRaftSubscriber",
-]
-
-_Client = TypeVar("_Client", bound="AsyncioClient")
-
 
 class AsyncioClient(ClientBase):
-    """A client that runs in the current event loop, for the coroutines of that loop. Close it with ``async with``."""
+    """Base class of the clients that run in the current event loop."""
 
     _driver_type = LoopDriver
 
     async def close(self) -> None:
-        """Close the sockets at once. Pending requests fail with ClosedError. May be called twice."""
+        """Close the sockets immediately. Idempotent.
+
+        Pending requests fail with `~zmqraft.errors.ClosedError`.
+        """
         self._close()
 
     async def request(
@@ -61,21 +48,29 @@ class AsyncioClient(ClientBase):
         request_id: bytes | None = None,
         timeout: float | None = None,
     ) -> tuple[Any, ...]:
-        """Send one message of `Protocols`, and return the values of the first reply.
+        """Send a raw protocol request, and return the first reply without interpreting it.
 
-        If this is cancelled, the peer may have acted on the message.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request`. If the call is cancelled, the peer
+        may still process the request.
+
+        Returns:
+            The decoded fields of the reply.
         """
         request = ProtocolRequest(protocol, self._secret, values, request_id)
-        return cast("tuple[Any, ...]", await self._ask(request, timeout))
+        return cast("tuple[Any, ...]", await self._send(request, timeout))
 
     async def request_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> list[bytes]:
-        """Send a message of your own type to the state machine, and return the frames of the first reply.
+        """Send a custom message to the peer's state machine, and return the first reply.
 
-        If this is cancelled, the state machine may have acted on the message.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_message`. If the call is cancelled,
+        the state machine may still process the message.
+
+        Returns:
+            The frames of the reply.
         """
-        return cast("list[bytes]", await self._ask(MessageRequest(self._secret, message_type, frames), timeout))
+        return cast("list[bytes]", await self._send(MessageRequest(self._secret, message_type, frames), timeout))
 
-    async def __aenter__(self: _Client) -> _Client:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -83,18 +78,35 @@ class AsyncioClient(ClientBase):
 
 
 class ZmqProtocolSocket(AsyncioClient):
-    """Sends messages to one peer, and repeats them over a new connection if the peer is silent."""
+    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
+
+    Use it with ``async with``, or await `close`.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
+    """
 
 
 class RaftRequests(AsyncioClient):
-    """The requests that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
+    """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
     async def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
-        """Append ``data`` to the replicated log, wait until it is committed and applied, and return its index.
+        """Append an entry to the log, and wait until the leader has committed and applied it.
 
-        If this is cancelled while it waits for room, nothing was sent. If it is cancelled later, the client does not
-        send the update again, but it may still get into the log. To be sure, repeat it with the same ``request_id``.
-        For that, you have to create the id yourself, with `zmqraft.new_request_id`.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_update`.
+
+        Cancelling the call stops retries, but an update that was already sent may still be committed. To retry it
+        safely, create ``request_id`` yourself with `~zmqraft.protocol.new_request_id`, and pass the same id again.
+
+        Returns:
+            The log index of the entry.
         """
         index: int = await (await self._submit(request_id, data, timeout))
         return index
@@ -102,9 +114,12 @@ class RaftRequests(AsyncioClient):
     async def submit_update(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
     ) -> asyncio.Future[int]:
-        """Wait until there is room for an update, send it, and return a future of its index.
+        """Wait for in-flight capacity, and send an update without waiting for it to commit.
 
-        As with any future, asyncio reports an error that is never retrieved.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.submit_update`.
+
+        Returns:
+            A future of the log index. As with any future, asyncio logs an exception that is never retrieved.
         """
         return cast("asyncio.Future[int]", await self._submit(request_id, data, timeout))
 
@@ -115,9 +130,13 @@ class RaftRequests(AsyncioClient):
         *,
         timeout: float | None = None,
     ) -> UpdatesStream:
-        """Append all ``updates``, and return an async iterator over their indexes, in the same order.
+        """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
 
-        ``updates`` may also be an async iterable. Then indexes are returned even while its next item is not there yet.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_updates`. ``updates`` may also be an
+        async iterable, in which case indexes are yielded even while it waits for its next item.
+
+        Returns:
+            An async iterator over the log indexes, in the order of ``updates``.
         """
         source = _AsyncSource(aiter(updates)) if isinstance(updates, AsyncIterable) else Source(iter(updates))
         return self._stream_updates(source, in_flight, timeout)
@@ -131,69 +150,141 @@ class RaftRequests(AsyncioClient):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the entries after ``previous_index``, up to the one applied last when the request arrives."""
+        """Read the log, up to the entry that is last applied when the request arrives.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_entries`.
+
+        Returns:
+            An async iterator over snapshot chunks and entries.
+        """
         return self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
-        """Return an index for a linearizable read.
+        """Return a log index for a linearizable read.
 
-        State that includes all entries up to this index reflects everything that was committed before this call.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.read_index`.
         """
-        return cast(int, await self._ask(ReadIndexRequest(), timeout))
+        return cast(int, await self._send(ReadIndexRequest(), timeout))
 
     async def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
-        """Return the leader and the members of the cluster."""
-        return cast(ClusterInfo, await self._ask(ClusterInfoRequest(self._secret), timeout))
+        """Return the leader and the members of the cluster.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_config`.
+        """
+        return cast(ClusterInfo, await self._send(ClusterInfoRequest(self._secret), timeout))
 
     async def request_log_info(self, *, timeout: float | None = None) -> LogInfo:
-        """Return the term, indexes and sizes of a peer's log."""
-        return cast(LogInfo, await self._ask(LogInfoRequest(self._secret), timeout))
+        """Return the term, the log indexes and the snapshot size.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_log_info`.
+        """
+        return cast(LogInfo, await self._send(LogInfoRequest(self._secret), timeout))
 
     async def request_broadcast_url(self, *, timeout: float | None = None) -> str | None:
-        """Return the url at which the peer publishes entries while it leads, or None if it does not publish."""
-        return cast("str | None", await self._ask(BroadcastUrlRequest(self._secret), timeout))
+        """Return the URL on which the peer publishes entries while it is the leader, or None if it does not publish.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_broadcast_url`.
+        """
+        return cast("str | None", await self._send(BroadcastUrlRequest(self._secret), timeout))
 
     async def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Change the members of the cluster to ``peers``, pairs of id and url.
+        """Change the cluster membership.
 
-        Return the index of the entry that started the change. If this is cancelled, the change may or may not happen.
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_config_update`. If the call is
+        cancelled, the change may still take effect.
+
+        Returns:
+            The log index of the entry that started the change.
         """
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
-        return cast(int, await self._ask(request, timeout))
+        return cast(int, await self._send(request, timeout))
 
     async def forget_consumer(self, name: str, *, timeout: float | None = None) -> None:
-        """Keep no entries for a consumer any more, because it will not run again. See `ZmqRaftSubscriber`."""
-        await self._ask(ConsumerRequest(self._secret, new_request_id(), name, None), timeout)
+        """Remove a durable consumer, so that it no longer blocks log compaction.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.forget_consumer`.
+        """
+        await self._send(ConsumerRequest(self._secret, name, None), timeout)
 
 
 class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
-    """A client of a single peer. Requests that need the leader raise NotLeaderError if the peer does not lead."""
+    """A client for one specific peer, for monitoring and administration.
+
+    It has the request methods of `ZmqRaftClient`, but does not follow the leader. Requests that need the leader raise
+    `~zmqraft.errors.NotLeaderError` if the peer is not the leader.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
+    """
 
 
 class ZmqRaftClient(ClusterClientBase, RaftRequests):
-    """A client of a cluster. It finds the leader, follows it when it changes, and repeats requests that got lost."""
+    """A client that reads and writes the replicated log of a cluster.
+
+    It connects on the first request, finds the leader, fails over when the leader changes, and retries lost requests.
+    It is bound to the current event loop and is not thread-safe. Use it with ``async with``, or await `close`::
+
+        async with ZmqRaftClient(["10.0.0.1", "10.0.0.2"], secret="demo", timeout=10) as client:
+            index = await client.request_update(None, b"hello")
+
+    Args:
+        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
+            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
+            other members.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
+    """
 
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
-    """Follows the log of a cluster: an endless async iterator over the entries after ``last_index``.
+    """An endless async iterator over the committed entries of a cluster.
 
-    It is also a `ZmqRaftClient`, so you can send updates and all other requests through it. It has one reader at a
-    time. Closing it ends the iteration, and a cancelled read loses nothing. It has the same events as
-    `zmqraft.client.ZmqRaftSubscriber`.
+    It has the same guarantees and events as `zmqraft.client.ZmqRaftSubscriber`, and is also a `ZmqRaftClient`. Only one
+    task may read at a time, and a cancelled read loses nothing. Closing the subscriber ends the iteration.
+
+    Args:
+        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
+            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
+            other members.
+        last_index: The index of the last entry that you already have. Iteration starts after it.
+        consumer: A durable consumer name. The cluster then retains every entry that you have not marked with `done`,
+            even while your application is not running.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
     """
 
     async def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
-        """Return the next entry or chunk. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        """Return the next entry or snapshot chunk.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get`.
+        """
         return await self._reader.entry(timeout)
 
     async def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
-        """Return the next entries that arrived together, or a chunk. You may mix calls of this and of `get`."""
+        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it."""
         return await self._reader.batch(timeout)
 
     def batches(self) -> AsyncIterator[EntryBatch | SnapshotChunk]:
-        """Iterate over batches of entries, and chunks, until the subscriber is closed."""
+        """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
         return iterate(lambda: self._unless_closed(self._reader.batch()))
 
     def __aiter__(self) -> AsyncIterator[LogEntry | SnapshotChunk]:
@@ -204,10 +295,26 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
-    """What one peer publishes while it leads: an async iterator over (term, last applied index, entries)."""
+    """An endless async iterator over the raw broadcast of one peer, as ``(term, last_applied, entries)`` tuples.
+
+    Messages can be lost. See `zmqraft.client.ZmqRaftPeerSub` for the details and the events.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
+    """
 
     async def get(self, timeout: float | None = None) -> Broadcast:
-        """Return the next message. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        """Return the next message, as ``(term, last_applied, entries)``.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftPeerSub.get`.
+        """
         return await self._queue.get(timeout)
 
     def __aiter__(self) -> AsyncIterator[Broadcast]:
@@ -218,7 +325,7 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
 
 
 class _AsyncSource(Source):
-    """The items of an async iterable. A task waits for the next one, so that indexes can be returned meanwhile."""
+    """An async iterable of updates. A task awaits the next item, so that indexes can be yielded meanwhile."""
 
     def __init__(self, items: AsyncIterator[object]) -> None:
         super().__init__(iter(()))
@@ -230,10 +337,10 @@ class _AsyncSource(Source):
             self._task = asyncio.ensure_future(_next_of(self._async_items))
             self._task.add_done_callback(lambda _: wake())
         if not self._task.done():
-            return NONE_YET
+            return NOT_READY
         task, self._task = self._task, None
         item = task.result()
-        if item is NONE_YET:
+        if item is NOT_READY:
             raise StopIteration
         return item
 
@@ -248,8 +355,8 @@ class _AsyncSource(Source):
 
 
 async def _next_of(items: AsyncIterator[object]) -> object:
-    """Return the next item, or NONE_YET at the end, because a task cannot raise StopAsyncIteration."""
+    """Return the next item, or NOT_READY at the end, because a task cannot raise StopAsyncIteration."""
     try:
         return await items.__anext__()
     except StopAsyncIteration:
-        return NONE_YET
+        return NOT_READY

@@ -1,11 +1,10 @@
-"""Drives the session of an asyncio client in the event loop, which watches its sockets.
+"""Drives the session of an asyncio client from the event loop.
 
-ZMQ_FD is edge-triggered: it only signals events that came after the last look at ZMQ_EVENTS. So after each send or
-receive, `LoopDriver` reads ZMQ_EVENTS again, and continues until there is nothing left to do. Only then may the loop
-wait for ZMQ_FD.
+ZMQ_FD is edge-triggered: it signals only events that occur after ZMQ_EVENTS was last read. So after each send or
+receive, `LoopDriver` reads ZMQ_EVENTS again, and waits for ZMQ_FD only when no work is left.
 
-This does not use `zmq.asyncio`, which needs a future and a turn of the loop for every message. A thread, as in the
-blocking clients, would have to hand over every single result.
+`zmq.asyncio` is not used because it costs a future and a loop iteration per message. An I/O thread, as in the blocking
+clients, would have to hand over every result.
 """
 
 from __future__ import annotations
@@ -23,32 +22,33 @@ from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
-#: How often the sockets are checked before the event loop gets to do other things.
+#: Maximum number of passes over the sockets before yielding to the event loop.
 _ROUNDS_MAX = 4
 
 
 class RequestFuture(PendingRequest, asyncio.Future[Any]):
-    """The outcome of a request. Cancelling it ends the request at once."""
+    """The outcome of a request. Cancelling the future cancels the request immediately."""
 
-    #: Sets the result of a request that has `ended`, without a detour through Python.
+    #: Sets the result of a request that is already detached. Bypasses the Python override for speed.
     resolve = asyncio.Future.set_result
 
     def set_result(self, result: Any, /) -> None:
-        """Called by the session when the request has succeeded."""
+        """Finish the request and set its result. Called by the session."""
         self.ended()
         if not self.done():
             super().set_result(result)
 
     def set_exception(self, exception: type[BaseException] | BaseException, /) -> None:
-        """Called by the session when the request has failed."""
+        """Finish the request and set its error. Called by the session."""
         self.ended()
         if not self.done():
             super().set_exception(exception)
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel the request. Return False if it already has an outcome.
+        """Cancel the request. An update that was already sent may still be committed.
 
-        An update that was sent may still get into the log. It is safe to repeat it later with the same id.
+        Returns:
+            False if the request has already finished.
         """
         if not super().cancel(msg):
             return False
@@ -65,12 +65,12 @@ class LoopSignal:
         self._waiter: asyncio.Future[None] | None = None
 
     def set(self) -> None:
-        """From any thread."""
+        """Wake the waiter. Thread-safe."""
         self._is_set = True
         if asyncio._get_running_loop() is self._loop:
             self._wake()
         else:
-            with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits in it
+            with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
                 self._loop.call_soon_threadsafe(self._wake)
 
     async def wait(self, deadline: float = math.inf) -> bool:
@@ -94,15 +94,19 @@ class LoopSignal:
 
 
 class LoopDriver(Driver):
-    """Runs a session, and optionally a feed, in the current event loop until `close` is called. Not thread-safe."""
+    """Runs a session, and optionally a feed, in the current event loop until `close` is called. Not thread-safe.
+
+    Raises:
+        RuntimeError: No event loop is running.
+        ConfigurationError: The event loop cannot poll sockets.
+    """
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
-        """Raises RuntimeError if no event loop is running, and ConfigurationError if it cannot watch sockets."""
         self._loop = asyncio.get_running_loop()
-        # Windows has this loop, and uses it by default.
+        # This is the default event loop on Windows.
         if isinstance(self._loop, getattr(asyncio, "ProactorEventLoop", ())):
             raise ConfigurationError(
-                "ZeroMQ does not work with asyncio's ProactorEventLoop; start your program with "
+                "ZeroMQ does not work with asyncio's ProactorEventLoop; run your application with "
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
             )
         super().__init__(session, options)
@@ -110,7 +114,7 @@ class LoopDriver(Driver):
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
-        # What to do in the next turn.
+        # Commands deferred to the next iteration.
         self._commands: list[Command] = []
         self._wake()
 
@@ -129,23 +133,23 @@ class LoopDriver(Driver):
         self._commands.append(command)
         self._wake()
 
-    def hurry(self) -> None:
-        # All coroutines that have got their results run before the next turn.
+    def flush_early(self) -> None:
+        # Otherwise a full batch would wait until every coroutine that has just received a result has run.
         try:
             self._run_commands()
-            self._follow()
+            self._sync_connections()
             self._flush()
         except Exception as cause:
             self._close(self._failed(cause))
 
-    def call_from_collector(self, command: Command) -> None:
+    def call_from_finalizer(self, command: Command) -> None:
         if self._loop.is_closed():
             command(0.0)  # only `close` matters now
         else:
             self._loop.call_soon_threadsafe(self.call_if_open, command)
 
     def new_future(self) -> RequestFuture:
-        return RequestFuture(loop=self._loop)  # without it, asyncio searches for the loop each time
+        return RequestFuture(loop=self._loop)  # passing the loop avoids a lookup per future
 
     def new_signal(self) -> LoopSignal:
         return LoopSignal(self._loop)
@@ -172,10 +176,10 @@ class LoopDriver(Driver):
             command(self._loop.time())
 
     def _wake(self) -> None:
-        """Schedule a turn, because the session or the feed has something to do. Several calls lead to one turn."""
+        """Schedule an iteration. Repeated calls are coalesced."""
         if not self._scheduled and not self._closed:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._iterate)
 
     def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(opened.getsockopt(zmq.FD))
@@ -193,9 +197,9 @@ class LoopDriver(Driver):
         super()._connection_changed()
         self._wake()
 
-    # --- a turn -----------------------------------------------------------------------------------------------------
+    # --- one iteration ----------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         self._scheduled = False
         if self._closed:
             return
@@ -217,7 +221,7 @@ class LoopDriver(Driver):
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Schedule the next turn that is due. A timer that fires too early does no harm, and saves creating another."""
+        """Arm the timer for the next iteration. An earlier timer is kept, because firing early is harmless."""
         at = self.next_time()
         if at is None or at == math.inf:
             return
@@ -226,8 +230,8 @@ class LoopDriver(Driver):
         elif self._timer is None or at < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_at(at, self._timer_came)
+            self._timer = self._loop.call_at(at, self._on_timer)
 
-    def _timer_came(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._wake()

@@ -1,8 +1,8 @@
-"""A peer for asyncio programs, whose state machine may apply entries in a coroutine.
+"""A peer for asyncio applications, with a state machine that runs in the event loop.
 
-The peer itself runs in its own thread. Otherwise, a slow disk would block the event loop, and a busy event loop would
-delay the peer's heartbeats. Starting and closing a peer also happen in threads. If you cancel them, the cancellation
-takes effect when they are finished, so that nothing is left half done.
+Raft itself runs in its own thread, so that a slow disk cannot block the event loop and a busy event loop cannot delay
+heartbeats. Starting and closing also run in threads. Cancellation is deferred until they have finished, so that the
+peer is never left half started or half closed.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _Result = TypeVar("_Result")
 
 
 class StateMachineBase(ABC):
-    """A state machine whose methods run in the event loop of its peer. Implement `apply_entries`.
+    """Base class for state machines whose methods are coroutines. Subclasses must implement `apply_entries`.
 
-    `zmqraft.api.StateMachineBase` describes the methods in detail. Any code in the event loop may read the state
-    between two ``await``.
+    The methods run in the peer's event loop, so other coroutines can read the state without locks, but they can also
+    observe it at every ``await``. `zmqraft.api.StateMachineBase` describes the contract in detail.
     """
 
     @property
@@ -40,20 +40,36 @@ class StateMachineBase(ABC):
 
     @abstractmethod
     async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply committed entries of all types. Return a list with one result for each, or None.
+        """Apply committed entries. Calls never overlap. If one raises or is cancelled, the peer stops.
 
-        The next entries come after this has returned. If it raises an exception or is cancelled, the peer stops.
+        Args:
+            entries: Consecutive entries of all types.
+            term: The peer's current term.
+
+        Returns:
+            One result per entry, for `ZmqRaft.update` to return, or None.
         """
 
     async def snapshot(self) -> bytes | Iterable[bytes] | None:
-        """Return a view of the current state. It is consumed in another thread, while more entries are applied."""
+        """Return a point-in-time view of the state, for log compaction.
+
+        Returns:
+            The state as bytes or as an iterable of chunks, or None if snapshots are not supported. An iterable is
+            consumed in another thread while further entries are applied.
+        """
         return None
 
     async def restore(self, snapshot: SnapshotBase) -> None:
-        """Replace the state with a snapshot, at the start or instead of `apply_entries`.
+        """Replace the state with a snapshot, at startup or when the peer has fallen behind the leader's log.
 
-        To keep the event loop free, read and decode a large snapshot with `asyncio.to_thread`, and replace the state
-        afterwards in one step.
+        To keep the event loop responsive, read and decode a large snapshot with `asyncio.to_thread`, then swap the
+        state in one step.
+
+        Args:
+            snapshot: The snapshot to read.
+
+        Raises:
+            ConfigurationError: The subclass does not override this method.
         """
         raise ConfigurationError(
             f"the log begins with a snapshot (index {snapshot.index}), but {type(self).__name__} does not implement "
@@ -63,14 +79,26 @@ class StateMachineBase(ABC):
     async def on_message(
         self, peer: PeerHandle, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]
     ) -> None:
-        """Handle a message of a type that is not Raft's. Reply with ``peer.send``. An exception drops the message."""
+        """Handle a custom message from a client. If this raises, the message is dropped.
+
+        Args:
+            peer: The peer. Reply with ``peer.send(route, frames)``.
+            route: Identifies the client and its request.
+            message_type: The message type.
+            frames: The payload.
+        """
 
     async def role_changed(self, role: str, term: int) -> None:
-        """Called when the peer becomes "follower", "candidate", "leader" or "client" in ``term``."""
+        """Handle a change of the peer's role.
+
+        Args:
+            role: ``"follower"``, ``"candidate"``, ``"leader"`` or ``"client"``.
+            term: The term in which the peer has this role.
+        """
 
 
-class _InLoop(zmqraft.api.StateMachineBase):
-    """Forwards calls from a peer's threads to a state machine in an event loop."""
+class _LoopAdapter(zmqraft.api.StateMachineBase):
+    """Forwards calls from the peer's threads to a state machine in an event loop."""
 
     def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
@@ -96,7 +124,7 @@ class _InLoop(zmqraft.api.StateMachineBase):
         self._run(self._machine.restore(snapshot))
 
     def _run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-        """Run a coroutine in the event loop, and wait for it. Called in another thread."""
+        """Run a coroutine in the event loop from another thread, and return its result."""
         try:
             return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
         except BaseException:
@@ -104,36 +132,39 @@ class _InLoop(zmqraft.api.StateMachineBase):
             raise
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        self._loop.call_soon_threadsafe(self._begin, self._machine.on_message, self._peer, route, message_type, frames)
+        self._loop.call_soon_threadsafe(self._spawn, self._machine.on_message, self._peer, route, message_type, frames)
 
     def role_changed(self, role: str, term: int) -> None:
-        self._loop.call_soon_threadsafe(self._begin, self._machine.role_changed, role, term)
+        self._loop.call_soon_threadsafe(self._spawn, self._machine.role_changed, role, term)
 
-    def _begin(self, method: Callable[..., Any], *arguments: Any) -> None:
+    def _spawn(self, method: Callable[..., Any], *arguments: Any) -> None:
         task = self._loop.create_task(method(*arguments))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def finish(self) -> None:
-        """Wait for the messages that are still being handled."""
+        """Wait for the handlers that are still running."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
 
 class ZmqRaft(PeerProperties):
-    """One peer of a cluster. Create it with `build_peer`, and use it with ``async with``."""
+    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``."""
 
-    def __init__(self, make: Callable[[asyncio.AbstractEventLoop], tuple[ThreadedPeer, _InLoop | None]]) -> None:
-        """Called by `build_peer`. ``make`` opens the data and builds the peer; it runs in a thread."""
+    def __init__(self, make: Callable[[asyncio.AbstractEventLoop], tuple[ThreadedPeer, _LoopAdapter | None]]) -> None:
         self._make = make
         self._peer: ThreadedPeer | None = None
-        self._in_loop: _InLoop | None = None
+        self._adapter: _LoopAdapter | None = None
         self._loop: asyncio.AbstractEventLoop
         self._ended: asyncio.Event
 
     @property
     def peer(self) -> ThreadedPeer:
-        """The underlying `zmqraft.server.ZmqRaft`. Raises ClosedError before the start."""
+        """The underlying `zmqraft.server.ZmqRaft`.
+
+        Raises:
+            ClosedError: The peer has not been started.
+        """
         if self._peer is None:
             raise ClosedError("the peer is not started")
         return self._peer
@@ -143,19 +174,20 @@ class ZmqRaft(PeerProperties):
 
     @property
     def state(self) -> str:
-        """ "follower", "candidate", "leader" or "client"; "closed" before and after that, "failed" after an error."""
+        """One of ``"follower"``, ``"candidate"``, ``"leader"``, ``"client"``, ``"closed"`` and ``"failed"``."""
         return "closed" if self._peer is None else self._peer.state
 
     @property
     def error(self) -> BaseException | None:
-        """The reason why the peer has failed, or None."""
+        """The exception that stopped the peer, or None."""
         return None if self._peer is None else self._peer.error
 
     async def start(self) -> None:
-        """Open the data, bind the sockets and run the peer.
+        """Open the data directory, bind the sockets and start the peer. If this is cancelled, the peer is closed.
 
-        Raises the same errors as `zmqraft.server.build_peer` and `zmqraft.server.ZmqRaft.start`. If it is
-        cancelled, the peer is closed again.
+        Raises:
+            ConfigurationError: An address or the data directory cannot be used.
+            StorageError: The stored data cannot be used.
         """
         self._loop = asyncio.get_running_loop()
         self._ended = asyncio.Event()
@@ -166,57 +198,86 @@ class ZmqRaft(PeerProperties):
             raise
 
     def _start(self) -> None:
-        peer, self._in_loop = self._make(self._loop)
+        peer, self._adapter = self._make(self._loop)
         self._peer = peer
-        peer.on("close", self._tell_end)
+        peer.on("close", self._notify_closed)
         peer.start()
 
-    def _tell_end(self) -> None:
-        # If the loop is closed, nothing waits in it.
+    def _notify_closed(self) -> None:
+        # A closed loop has no waiters.
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._ended.set)
 
     async def close(self) -> None:
-        """Stop the peer. May be called twice. A cancellation takes effect after the peer has stopped."""
+        """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
         if self._peer is not None:
             await uninterrupted(self._peer.close)
-        if self._in_loop is not None:
-            await self._in_loop.finish()
+        if self._adapter is not None:
+            await self._adapter.finish()
 
     async def wait_closed(self) -> None:
-        """Wait until the peer has stopped, by itself or through `close`."""
+        """Wait until the peer has been closed or has failed."""
         if self.peer.state not in ("closed", "failed"):
             await self._ended.wait()
 
     async def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Any:
-        """Append ``data`` to the log, and return what this peer's state machine has returned for the entry.
+        """Append an entry to the log, and wait until this peer has applied it. This also works on a follower.
 
-        This works on every peer, not only on the leader. See `zmqraft.server.ZmqRaft.update` for the errors. If it is
-        cancelled, the update may or may not get into the log; repeat it with the same ``request_id``.
+        See `zmqraft.server.ZmqRaft.update` for the errors. After a timeout or cancellation, the update may still be
+        committed; retry it with the same ``request_id``.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The idempotency id, from `~zmqraft.protocol.new_request_id`. Generated if None.
+            timeout: The time limit in seconds, or None for no limit.
+
+        Returns:
+            The state machine's result for the entry.
         """
-        # In a thread, because this blocks while too many updates are in flight.
+        # Use a thread, because this blocks while the in-flight limit is reached.
         future = await asyncio.to_thread(self.peer.update, data, request_id=request_id, timeout=timeout)
         return await asyncio.wrap_future(future)
 
     async def wait_applied(self, index: int) -> int:
-        """Wait until this peer's state machine has applied the entry at ``index``, and return the last applied index.
+        """Wait until this peer's state machine has applied an entry.
 
-        Raises ClosedError if the peer stops.
+        Args:
+            index: The log index of the entry.
+
+        Returns:
+            The last applied index, which is at least ``index``.
+
+        Raises:
+            ClosedError: The peer has stopped.
         """
         return await asyncio.wrap_future(self.peer.wait_applied(index))
 
     async def read_index(self, *, timeout: float | None = None) -> int:
-        """Wait until this peer's state machine is up to date enough for a linearizable read.
+        """Wait until this peer's state machine has applied every entry committed before this call.
 
-        Return the index that it had to reach. This works like `zmqraft.server.ZmqRaft.read_index`, with the same
-        errors.
+        Args:
+            timeout: The time limit in seconds, or None for no limit.
+
+        Returns:
+            The read index, which the state machine has reached.
+
+        Raises:
+            NotSupportedError: The leader runs zmq-raft.
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The peer has stopped.
         """
         return await asyncio.wrap_future(self.peer.read_index(timeout=timeout))
 
     async def compact(self, *, force: bool = False) -> int:
-        """Take a snapshot of the state machine, which replaces the entries up to there, and return its index.
+        """Snapshot the state machine and compact the log. Cancellation does not stop the compaction.
 
-        This works like `zmqraft.server.ZmqRaft.compact`, with the same errors. A cancellation does not stop it.
+        See `zmqraft.server.ZmqRaft.compact` for the details and the errors.
+
+        Args:
+            force: Whether to compact even if a zmq-raft member may still need the request ids in the log.
+
+        Returns:
+            The index of the snapshot.
         """
         return await asyncio.wrap_future(self.peer.compact(force=force))
 
@@ -235,30 +296,37 @@ def build_peer(
     persistence: Callable[[Settings], PersistenceBase] = open_persistence,
     log: Callable[[Settings], LogBase] = open_log,
 ) -> ZmqRaft:
-    """Return a peer that is ready to start. Nothing is opened before the start.
+    """Create a peer without starting it. No files or sockets are opened until `ZmqRaft.start`.
 
-    The arguments are those of `zmqraft.server.build_peer`. The state machine may be of either kind: with coroutines,
-    or a `zmqraft.api.StateMachineBase`, which runs in threads.
+    Args:
+        settings: The peer's settings, which are also passed to each factory.
+        state_machine: A factory for the state machine. It may return a `StateMachineBase`, which runs in the event
+            loop, or a `zmqraft.api.StateMachineBase`, which runs in threads.
+        persistence: A factory for the persistent Raft state.
+        log: A factory for the log.
+
+    Returns:
+        The peer. It owns the objects that the factories return.
     """
 
-    def make(loop: asyncio.AbstractEventLoop) -> tuple[ThreadedPeer, _InLoop | None]:
-        in_loop: list[_InLoop] = []
+    def make(loop: asyncio.AbstractEventLoop) -> tuple[ThreadedPeer, _LoopAdapter | None]:
+        adapter: _LoopAdapter | None = None
 
         def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase:
+            nonlocal adapter
             machine = state_machine(settings)
-            if not isinstance(machine, StateMachineBase):
-                return machine
-            in_loop.append(_InLoop(machine, loop))
-            return in_loop[0]
+            if isinstance(machine, StateMachineBase):
+                machine = adapter = _LoopAdapter(machine, loop)
+            return machine
 
         peer = build_threaded_peer(settings, state_machine=make_machine, persistence=persistence, log=log)
-        return peer, in_loop[0] if in_loop else None
+        return peer, adapter
 
     return ZmqRaft(make)
 
 
 async def uninterrupted(function: Callable[[], _Result]) -> _Result:
-    """Run a function in a thread, to its end. If this is cancelled meanwhile, it raises CancelledError afterwards."""
+    """Return the result of a function that runs in a thread, deferring cancellation until it has finished."""
     running = asyncio.ensure_future(asyncio.to_thread(function))
     cancelled: asyncio.CancelledError | None = None
     while not running.done():

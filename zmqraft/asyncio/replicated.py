@@ -1,6 +1,6 @@
-"""`Peer` and `Client` for asyncio.
+"""`Peer`, `Observer` and `Client` for asyncio.
 
-The commands of a peer run in the event loop, so coroutines see the objects only between two commands.
+Commands run in the event loop, so coroutines never observe an object in the middle of a command.
 """
 
 from __future__ import annotations
@@ -29,37 +29,35 @@ from zmqraft.replicated.objects import BoundCommand, ClassCommand, ClassQuery, R
 from zmqraft.replicated.peer import ObserverBase, PeerBase
 from zmqraft.replicated.runner import Runner
 
-__all__ = ["Client", "Observer", "Peer"]
-
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 
 logger = logging.getLogger(__name__)
 
-#: Commands run for this long, in seconds, before other coroutines get their turn.
+#: How long commands run before yielding to other coroutines, in seconds.
 _SLICE_S: Final = 0.005
-#: While commands run, new calls wait up to this long, in seconds, so that they leave together. Their entries would have
-#: to wait for the same commands anyway.
-_GATHER_S: Final = 0.05
+#: How long new calls are held back for batching while commands are running, in seconds. Their entries would queue
+#: behind those commands anyway.
+_BATCH_DELAY_S: Final = 0.05
 #: How often to check whether the event loop still exists, in seconds.
 _LOOP_CHECK_S: Final = 1.0
-#: While no more than this many entries of this size are under way, handing over another one does not block.
+#: Submitting cannot block while fewer than ``_IN_FLIGHT_MAX`` entries of up to ``_SMALL_SIZE`` bytes are in flight.
 _IN_FLIGHT_MAX: Final = 4000
 _SMALL_SIZE: Final = 16 * 1024
 
 
 class _EventLoop(Runner):
-    """Runs commands in the event loop, in short slices."""
+    """Runs commands in the event loop, in short time slices."""
 
     loop: asyncio.AbstractEventLoop
-    #: Whether commands go on after the coroutines that are ready.
+    #: Whether another time slice is scheduled.
     _has_commands = False
 
     def run(self, steps: Iterator[None]) -> None:
         """Exhaust an iterator in the event loop. Called in another thread."""
-        # This is not a task, because programs may cancel all tasks when they end. Waiting for a future instead of a
-        # queue would take three times as long, which matters to calls that are made one at a time.
+        # Not a task, because applications may cancel all tasks at shutdown. Waiting on a queue is three times faster
+        # than on a future, which matters for sequential calls.
         outcomes: SimpleQueue[BaseException | None] = SimpleQueue()
 
         def advance() -> None:
@@ -73,14 +71,14 @@ class _EventLoop(Runner):
             except BaseException as error:
                 outcomes.put(error)
                 if isinstance(error.__cause__, KeyboardInterrupt):
-                    raise error.__cause__ from None  # ends the program, as everywhere else in the event loop
+                    raise error.__cause__ from None  # propagate it like any other callback would
             else:
                 outcomes.put(None)
             if self._has_commands:
                 self.loop.call_soon(end)
 
         def end() -> None:
-            """Called after the coroutines that have waited for these commands."""
+            """Clear the flag once the coroutines that awaited these commands have run."""
             self._has_commands = False
 
         self.loop.call_soon_threadsafe(advance)
@@ -96,15 +94,15 @@ class _EventLoop(Runner):
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Call a function in the event loop."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits in it
+        with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
             self.loop.call_soon_threadsafe(function)
 
     def after_ready(self, function: Callable[[], None]) -> None:
-        """Call a function after the coroutines that are ready, and after the commands that are running."""
+        """Call a function after the ready coroutines and the running commands."""
         if asyncio._get_running_loop() is not self.loop:
             function()
             return
-        until = time.monotonic() + _GATHER_S
+        until = time.monotonic() + _BATCH_DELAY_S
 
         def call() -> None:
             if self._has_commands and time.monotonic() < until:
@@ -115,7 +113,7 @@ class _EventLoop(Runner):
         self.loop.call_soon(call)
 
 
-#: Futures of peers that start in the main thread, and the program's own handlers of the signals that cancel them.
+#: The futures of peers starting in the main thread, and the application's handlers for the signals that cancel them.
 _starting: Final[set[asyncio.Future[None]]] = set()
 _handlers: Final[dict[int, Callable[[int, FrameType | None], object]]] = {}
 
@@ -128,7 +126,7 @@ def _handle_signal(number: int, frame: FrameType | None) -> None:
 
 @contextlib.contextmanager
 def _cancelled_by_signals(future: asyncio.Future[None]) -> Iterator[None]:
-    """Cancel a future before the program handles SIGINT or SIGTERM."""
+    """Cancel a future on SIGINT or SIGTERM, before the application's handler runs."""
     if current_thread() is not main_thread():
         yield  # only the main thread can handle signals
         return
@@ -136,7 +134,7 @@ def _cancelled_by_signals(future: asyncio.Future[None]) -> Iterator[None]:
     _starting.add(future)
     try:
         for number in (signal.SIGINT, signal.SIGTERM) if is_first else ():
-            if callable(handler := signal.getsignal(number)):  # otherwise, the signal ends the program at once
+            if callable(handler := signal.getsignal(number)):  # otherwise, the signal terminates the process
                 _handlers[number] = handler
                 signal.signal(number, _handle_signal)
         yield
@@ -144,23 +142,53 @@ def _cancelled_by_signals(future: asyncio.Future[None]) -> Iterator[None]:
         _starting.remove(future)
         if not _starting:
             for each, handler in _handlers.items():
-                if signal.getsignal(each) is _handle_signal:  # otherwise, the program has set another one meanwhile
+                if signal.getsignal(each) is _handle_signal:  # unless the application has replaced it
                     signal.signal(each, handler)
             _handlers.clear()
 
 
 class Peer(PeerBase):
-    """One peer of a cluster, with objects that have the same state on every peer. Use it with ``async with``.
+    """A cluster member that replicates Python objects, for asyncio applications.
 
-    Commands run in the event loop, and never while a coroutine reads the objects.
+    Commands run in the event loop, so coroutines can read the objects without locks. Use it with ``async with``::
+
+        async with Peer("a", PEERS, counter, data_dir="data", secret="demo") as peer:
+            total = await peer.apply(counter.add, 5)
+
+    Args:
+        me: The id of this peer.
+        peers: The initial members, as a mapping from id to ``host:port``. With ``keys``, each address ends with that
+            peer's public key: ``host:port?key=...``.
+        objects: The objects to replicate: one, an iterable, or a mapping from name to object. The default name is the
+            class name.
+        data_dir: The parent of the data directory. The peer stores its data in the subdirectory named ``me``.
+        secret: A string that all members and clients share. It separates clusters, but provides no security. Required
+            unless ``keys`` is given.
+        keys: The path of this process's key file; see ``zmqraft keys --help``. Enables encryption and authentication on
+            all connections.
+        bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
+        pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
+        plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
+        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or the data directory is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given, or an object cannot be replicated.
+        ValueError: Another argument is invalid.
     """
 
     _runner_type = _EventLoop
     _runner: _EventLoop
 
     async def start(self) -> None:
-        """Run the peer until `close` is called. An ``async with`` block does both."""
-        self._node.check_new()  # otherwise, the next lines would change and close a running peer
+        """Start the peer and, unless ``wait=False``, wait until it is `ready`. ``async with`` calls this.
+
+        Raises:
+            ConfigurationError: An address or the data directory cannot be used.
+            StorageError: The stored data cannot be used.
+        """
+        self._node.check_new()  # first, so that a second start() cannot close a running peer
         self._runner.loop = asyncio.get_running_loop()
         try:
             await uninterrupted(self._node.start)
@@ -171,9 +199,9 @@ class Peer(PeerBase):
             raise
 
     async def _until_ready(self) -> None:
-        """Wait until the peer can serve, or a signal asks the program to end.
+        """Wait until the peer is ready, or until SIGINT or SIGTERM.
 
-        Otherwise, Ctrl-C would do nothing: uvicorn looks at signals only after the application has started.
+        uvicorn acts on signals only after application startup, so Ctrl-C would otherwise have no effect.
         """
         ready = asyncio.wrap_future(self._node.started)
         try:
@@ -193,7 +221,7 @@ class Peer(PeerBase):
 
     @contextlib.asynccontextmanager
     async def lifespan(self, _: object) -> AsyncIterator[None]:
-        """Run the peer as long as a web application runs: ``FastAPI(lifespan=peer.lifespan)``."""
+        """Run the peer for the lifetime of an ASGI application: ``FastAPI(lifespan=peer.lifespan)``."""
         async with self:
             yield
 
@@ -201,14 +229,17 @@ class Peer(PeerBase):
         return LoopSignal(asyncio.get_running_loop())
 
     async def close(self) -> None:
-        """Stop the peer. May be called twice. A cancellation takes effect after the peer has stopped."""
+        """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
         await uninterrupted(self._node.close)
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
-        """Run a command on every peer, and return its result: ``await peer.apply(counter.add, 5)``.
+        """Run a command on every peer: ``await peer.apply(counter.add, 5)``.
 
-        This works like `zmqraft.Peer.apply`, with the same errors. If it is cancelled, the command may still take
+        The arguments and errors are those of `zmqraft.Peer.apply`. If the call is cancelled, the command may still take
         effect.
+
+        Returns:
+            A coroutine that returns the command's result.
         """
         return self._apply(command, args, kwargs)
 
@@ -216,14 +247,14 @@ class Peer(PeerBase):
         return await asyncio.wait_for(asyncio.wrap_future(future), timeout)
 
     def _submit(self, data: bytes) -> Awaitable[bytes]:
-        # This is not a coroutine function, because each coroutine costs time.
+        # Not a coroutine function, to avoid the cost of a coroutine per call.
         node, loop = self._node, self._runner.loop
         if asyncio._get_running_loop() is not loop:
 
-            async def submit_there() -> bytes:
+            async def submit_in_peer_loop() -> bytes:
                 return await self._submit(data)
 
-            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(submit_there(), loop))
+            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(submit_in_peer_loop(), loop))
         result: asyncio.Future[bytes] = loop.create_future()
         request_id = self._request_id or new_request_id()
         if node.in_flight < _IN_FLIGHT_MAX and len(data) <= _SMALL_SIZE:
@@ -237,33 +268,63 @@ class Peer(PeerBase):
         return submit()
 
     async def drop(self, name: str) -> None:
-        """Delete the state of an object that no program of the cluster has any more. Until then, snapshots keep it.
+        """Delete the stored state of an object that has been removed from the application.
 
-        Raises CommandError if a peer still has the object, and the same errors as `apply`.
+        Until it is dropped, the state stays in snapshots. This can raise the same errors as `apply`.
+
+        Args:
+            name: The name of the object. By default, that is its class name.
+
+        Raises:
+            CommandError: A peer still has the object.
         """
         await self._drop(name)
 
     async def refresh(self) -> None:
-        """Wait until this peer's objects contain everything that was confirmed to any program before this call.
+        """Wait until local reads include every write acknowledged before this call.
 
-        Raises RequestTimeoutError or ClosedError.
+        Uses the ReadIndex protocol (Raft thesis, §6.4): one round trip to a quorum, and no disk write.
+
+        Raises:
+            RequestTimeoutError: The peer did not catch up with a leader within the timeout.
+            ReplicaFailedError: This peer's objects are unusable.
+            ClosedError: The peer is closed.
         """
         await self._refresh()
 
     def changes(self, target: Replicated) -> AsyncGenerator[int]:
-        """Yield at once, and then after each change of an object, the index of its last command.
+        """Iterate over the changes of an object.
 
-        Changes that happen while the caller is busy are merged. A command counts as a change even if it has changed
-        nothing, so a loop that always calls one never rests. Raises ClosedError or ReplicaFailedError.
+        Changes that happen while the caller is busy are coalesced. Every command counts as a change, even if it
+        modifies nothing, so a loop that applies a command on each iteration never becomes idle.
+
+        Args:
+            target: One of this peer's objects.
+
+        Returns:
+            An iterator that yields the log index of the object's last command, once immediately and then after each
+            change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            `~zmqraft.errors.ReplicaFailedError` if its objects become unusable.
         """
         return self._changes(target)
 
     @contextlib.asynccontextmanager
     async def lock(self, name: str, *, ttl: float = 5.0) -> AsyncIterator[Lease]:
-        """Wait for a lock that one program in the cluster can hold: ``async with peer.lock("report") as lease:``.
+        """Acquire a distributed lock for the duration of a block: ``async with peer.lock("report") as lease:``.
 
-        The lease is renewed automatically. If that fails for ``ttl`` seconds, for example because the network is
-        down, the block is cancelled and raises LeaseLostError, because another program may get the lock.
+        This waits until the lock is free. The lease is renewed in the background. If renewal fails for ``ttl`` seconds,
+        for example during a network partition, the block is cancelled.
+
+        Args:
+            name: The name of the lock.
+            ttl: The duration of the lease, in seconds.
+
+        Yields:
+            The lease, which carries a fencing token.
+
+        Raises:
+            LeaseLostError: The lease expired, so another process may hold the lock.
+            asyncio.CancelledError: The task was cancelled for another reason.
         """
         lease = await self._acquire(name, ttl)
         block = asyncio.current_task()
@@ -278,53 +339,98 @@ class Peer(PeerBase):
         try:
             yield lease
         except asyncio.CancelledError:
-            # The task that renews the lease ends only after it has cancelled the block. Others may do so, too.
+            # The renewal task finishes only after it has cancelled the block, but the cancellation may also come from
+            # elsewhere.
             if not renewing.done() or block.uncancel() > cancelled_before:
                 raise
-            raise LeaseLostError(f"the lease of the lock {name!r} has ended, so another program may hold it") from None
+            raise LeaseLostError(f"the lease on lock {name!r} has expired, so another process may hold it") from None
         finally:
             renewing.cancel()
             await self._release(lease)
 
     async def run_on_one(self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = 5.0) -> _T:
-        """Run a coroutine function on one of the programs that call this, and return its result.
+        """Run a coroutine function in only one of the processes that call this, with failover.
 
-        The others wait. If the program ends or loses its connection, the next one runs the function. So after a loss,
-        two of them can overlap for a moment; see `lock`.
+        The other processes wait. If the active one exits or loses its lease, the next one starts the function. During a
+        failover, the two runs can overlap briefly; see `lock`.
+
+        Args:
+            name: The name of the lock.
+            function: The coroutine function. It is cancelled if the lease is lost, and called again once the lock is
+                reacquired.
+            ttl: The duration of the lease, in seconds.
+
+        Returns:
+            The result of ``function``.
         """
         while True:
             try:
                 async with self.lock(name, ttl=ttl):
                     return await function()
             except LeaseLostError as error:
-                logger.warning("%s: %s; waiting for it again", self.id, error)
+                logger.warning("%s: %s; waiting to reacquire it", self.id, error)
 
 
 class Observer(ObserverBase, Peer):
-    """Has the same objects and methods as a `Peer`, but no vote, and no data on disk. Use it with ``async with``.
+    """A non-voting, in-memory replica with the same interface as `Peer`. Use it with ``async with``.
 
-    Any number of programs can observe a cluster. They may come and go, and do not slow down its commands.
+    Any number of observers can join and leave without a membership change. They do not affect commit latency.
+
+    Args:
+        peers: The members, as a mapping from id to ``host:port``.
+        objects: The objects to replicate, as for `Peer`.
+        secret: The cluster secret. Required unless ``keys`` is given.
+        keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
+        wait: Whether `start` waits until the observer has caught up.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or ``timeout`` is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given.
     """
 
 
 class Client(ClientBase):
-    """Calls the objects of a cluster. Create it in a running event loop, with ``async with``, or close it."""
+    """A client that calls the commands and queries of replicated objects without holding a replica.
+
+    Create it in a running event loop. Use it with ``async with``, or await `close`::
+
+        async with Client(PEERS, secret="demo") as client:
+            total = await client.apply(Counter.add, 5)
+
+    Args:
+        peers: One or more members: a mapping from id to ``host:port``, or an iterable of addresses.
+        secret: The cluster secret. Required unless ``keys`` is given.
+        keys: The path of this process's own key file; see ``zmqraft keys --help``.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or ``timeout`` is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given.
+        RuntimeError: No event loop is running.
+    """
 
     def _connect(self, urls: Urls) -> None:
         self._client = ZmqRaftClient(urls, self._options)
 
     async def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on every peer, and return its result: ``await client.apply(Counter.add, 5)``.
+        """Run a command on every peer: ``await client.apply(Counter.add, 5)``.
 
-        This works like `zmqraft.Client.apply`, with the same errors. If it is cancelled, the command may still take
-        effect.
+        The arguments and errors are those of `zmqraft.Client.apply`. If the call is cancelled, the command may still
+        take effect.
+
+        Returns:
+            The command's result.
         """
         return cast(_R, await self._apply(command, args, kwargs))
 
     async def query(self, query: ClassQuery[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Return the result of a method with `query`: ``await client.query(Counter.top, 10)``.
+        """Run a linearizable query on a peer: ``await client.query(Counter.top, 10)``.
 
-        This works like `zmqraft.Client.query`, with the same errors.
+        The arguments and errors are those of `zmqraft.Client.query`.
+
+        Returns:
+            The query's result.
         """
         return cast(_R, await self._query(query, args, kwargs))
 
@@ -335,7 +441,7 @@ class Client(ClientBase):
             return await getattr(client, name)(*arguments, timeout=timeout)
 
     async def close(self) -> None:
-        """Close the connections. May be called twice."""
+        """Close the connections. Idempotent."""
         await self._client.close()
 
     async def __aenter__(self) -> Self:

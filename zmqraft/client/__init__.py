@@ -1,4 +1,7 @@
-"""The blocking clients. Start with `ZmqRaftClient`."""
+"""Blocking clients for the replicated log. Start with `ZmqRaftClient` to write, and `ZmqRaftSubscriber` to follow.
+
+`zmqraft.asyncio` provides the same clients for asyncio.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options of clients, and checks of the values that callers pass."""
+"""Client options and argument validation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import dataclasses
 import math
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict
+
+import zmq
 
 from zmqraft.client.session.requests import IdleDeadline, IdleTimeout
 from zmqraft.constants import INTEGER_MAX
@@ -14,59 +16,64 @@ from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol.keys import Keys, check_has_key
 from zmqraft.protocol.url import parse_url
 
-if TYPE_CHECKING:
-    import zmq
-
-#: The urls of one or more peers, with or without their ids: ``host``, ``host:port`` or ``tcp://host:port``.
+#: The URLs of one or more peers, optionally with their ids. A URL is ``host``, ``host:port`` or ``tcp://host:port``.
 Urls: TypeAlias = "str | Iterable[str | tuple[str, str]] | Mapping[str, str]"
 Bytes: TypeAlias = "bytes | bytearray | memoryview"
 
 
 @dataclasses.dataclass(frozen=True)
 class ClientOptions:
-    """The options of all clients and subscribers. Raises ConfigurationError if a value is wrong.
+    """Options for all clients and subscribers. Durations are in seconds, and sizes in bytes.
 
-    Usually you pass them to a client as keyword arguments. To share them, pass the same object to several clients.
+    You can pass each field to a client as a keyword argument, or share one instance between several clients.
+
+    Attributes:
+        secret: The cluster secret. Peers ignore requests with a different one. A string is encoded as UTF-8.
+        keys: The path of this process's key file, for a cluster that requires encryption; see ``zmqraft keys new``.
+            Each URL must then include its peer's public key: ``host:port?key=...``.
+        timeout: The default time limit of a request, including all retries. None means no limit.
+        rpc_timeout: How long to wait for one peer's reply before searching for the leader (or reconnecting, in a
+            single-peer client) and retrying all pending requests. After a fifth of this time, the client starts polling
+            the other peers, and fails over as soon as one reports a new leader.
+        election_grace_delay: How long to wait before probing all peers again when there is no leader.
+        heartbeat_interval: How often to request the configuration from the leader, so that an idle client notices
+            changes. With 0, the client does so every 10 seconds, and only while it is already connected.
+        broadcast_timeout: How long a subscriber waits for a broadcast before searching for the leader again. Leaders
+            publish a heartbeat every 0.5 seconds.
+        in_flight_max: The maximum number of updates in flight; further updates wait. Saturating a leader takes
+            thousands.
+        in_flight_size_max: The maximum total size of the updates in flight. Allow for several of your largest updates.
+        data_size_max: The maximum size of one update. Peers ignore updates above their ``max_log_entry_data_size``
+            setting, which has the same default.
+        frame_size_max: The maximum size of a received frame. A peer that exceeds it is disconnected. Allow for several
+            of the largest log entries.
+        buffer_size_max: How much a subscriber buffers for a slow consumer. It may use the same amount again for entries
+            beyond a gap.
+        socket_options: ZeroMQ options for every socket, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
+        context: The ZeroMQ context. Defaults to ``zmq.Context.instance()``.
+
+    Raises:
+        ConfigurationError: A value is invalid.
     """
 
-    #: The secret of the cluster. Peers ignore clients without it.
     secret: Bytes | str = b""
-    #: The path of this program's key file, if the peers accept only encrypted connections. See ``zmqraft keys new``.
-    #: Then each url needs the public key of its peer: ``host:port?key=...``.
     keys: Keys | str | Path | None = None
-    #: The default deadline of all requests, in seconds. With None, they wait forever.
     timeout: float | None = None
-    #: If a peer owes a reply for this long, the client gives up on it. It looks for the leader, or connects again if it
-    #: is the client of a single peer, and repeats all pending requests. After a fifth of this time, it starts to ask
-    #: the other peers who leads, and it switches as soon as one of them names a new leader.
     rpc_timeout: float = 0.5
-    #: While no peer knows a leader, the client waits this long before it asks all of them again.
     election_grace_delay: float = 0.3
-    #: How often the client asks the leader for the configuration, so that it notices changes even without requests.
-    #: With 0, it does so every 10 s, and only while it is connected anyway.
     heartbeat_interval: float = 0
-    #: If nothing is published for this long, a subscriber looks for the leader again. Leaders publish something every
-    #: 500 ms.
     broadcast_timeout: float = 1.0
-    #: How many updates can be in flight, and their size in bytes. Further ones wait. Allow thousands to keep a leader
-    #: busy, and enough bytes for a few of the largest updates.
     in_flight_max: int = 8192
     in_flight_size_max: int = 64 * 1024 * 1024
-    #: The size of the largest update, in bytes. Peers ignore updates that are larger than their setting
-    #: max_log_entry_data_size, which has the same default.
     data_size_max: int = 10 * 1024 * 1024
-    #: A peer that sends a larger frame than this, in bytes, is disconnected. Allow several of the largest log entries.
     frame_size_max: int = 256 * 1024 * 1024
-    #: How many bytes a subscriber buffers for a slow consumer. It may use as much again for entries beyond a gap.
     buffer_size_max: int = 16 * 1024 * 1024
-    #: ZeroMQ's options for each socket of the client, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
     socket_options: Mapping[int, int | bytes] | None = None
-    #: The ZeroMQ context. By default, this is the shared context of the process.
     context: zmq.Context[Any] | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.secret, (str, bytes, bytearray, memoryview)):
-            raise ConfigurationError(f"the secret must be bytes or text, not {type(self.secret).__name__}")
+            raise ConfigurationError(f"secret must be bytes or str, not {type(self.secret).__name__}")
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
         deadline_after(self.timeout, 0.0)
@@ -79,7 +86,7 @@ class ClientOptions:
 
     @property
     def secret_bytes(self) -> bytes:
-        """The secret as bytes; text is encoded as UTF-8."""
+        """The secret as bytes."""
         return self.secret.encode() if isinstance(self.secret, str) else bytes(self.secret)
 
 
@@ -103,7 +110,7 @@ class ClientKeywords(TypedDict, total=False):
 
 
 def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str]]:
-    """Return the id (or None) and canonical url of each peer. Raises ConfigurationError if one is wrong or missing."""
+    """Return the id (or None) and canonical URL of each peer. Raises ConfigurationError if ``urls`` is invalid."""
     items = [urls] if isinstance(urls, str) else urls.items() if isinstance(urls, Mapping) else urls
     peers: list[tuple[str | None, str]] = []
     for item in items:
@@ -113,9 +120,9 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
             case (peer_id, str(url)):
                 peers.append((peer_id, parse_url(url)))
             case _:
-                raise ConfigurationError(f"a peer must be a url, or a pair of its id and url, not {item!r}")
+                raise ConfigurationError(f"a peer must be a URL or an (id, URL) pair, not {item!r}")
     if not peers:
-        raise ConfigurationError("a client needs the url of at least one peer")
+        raise ConfigurationError("a client needs the URL of at least one peer")
     if options.keys is not None:
         for _, url in peers:
             check_has_key(url)
@@ -123,10 +130,7 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
 
 
 def deadline_after(seconds: float | None, now: float) -> float:
-    """Return the time ``seconds`` after ``now``, or infinity for None.
-
-    Raises ConfigurationError unless ``seconds`` is above 0.
-    """
+    """Return ``now + seconds``, or infinity for None. Raises ConfigurationError unless ``seconds`` is positive."""
     number: object = math.inf if seconds is None else seconds
     if not isinstance(number, (int, float)) or not number > 0:
         raise ConfigurationError(f"timeout must be a positive number of seconds, not {seconds!r}")
@@ -138,12 +142,12 @@ def deadline_after(seconds: float | None, now: float) -> float:
 
 
 def check_integer(name: str, value: object, lowest: int) -> None:
-    """Raise LocalProtocolError unless the value is an integer from ``lowest`` to the largest one in the protocol."""
+    """Raise LocalProtocolError unless the value is an integer between ``lowest`` and the protocol's maximum."""
     if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= INTEGER_MAX:
         raise LocalProtocolError(f"{name} must be an integer from {lowest} to {INTEGER_MAX}, not {value!r}")
 
 
 def check_count(name: str, value: object) -> None:
-    """Raise ConfigurationError unless the value is an integer above 0."""
+    """Raise ConfigurationError unless the value is a positive integer."""
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ConfigurationError(f"{name} must be a positive integer, not {value!r}")

@@ -1,14 +1,10 @@
-"""The blocking clients. Start with `ZmqRaftClient`.
-
-Each method sends one request of docs/protocol.md, "Messages". If an update raises RequestTimeoutError, it may or may
-not be in the log; repeat it with the same request id.
-"""
+"""The blocking clients. Each request method corresponds to a message in docs/protocol.md, "Messages"."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
@@ -35,33 +31,31 @@ from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
 _T = TypeVar("_T")
-_Client = TypeVar("_Client", bound="BlockingClient")
-_Stream = TypeVar("_Stream", bound="_BlockingStream[Any]")
 
 
 class _BlockingStream(Generic[_T]):
     """Runs an async stream without an event loop."""
 
     def __init__(self, stream: streams.Stream[_T]) -> None:
-        self._async_stream = stream
+        self._stream = stream
 
-    def __iter__(self: _Stream) -> _Stream:
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> _T:
         try:
-            return next_item(self._async_stream.__anext__())
+            return next_item(self._stream.__anext__())
         except Exception:
             raise
         except BaseException:
-            self.close()  # an interrupt can strike anywhere, and an item may be lost
+            self.close()  # KeyboardInterrupt can occur anywhere, so an item may have been lost
             raise
 
     def close(self) -> None:
-        """End the stream, and what is under way for it. May be called twice, and in any thread."""
-        run(self._async_stream.close())
+        """Close the stream and cancel its pending requests. Idempotent and thread-safe."""
+        run(self._stream.close())
 
-    def __enter__(self: _Stream) -> _Stream:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -69,29 +63,29 @@ class _BlockingStream(Generic[_T]):
 
 
 class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
-    """An iterator over log entries, as returned by ``request_entries``.
+    """An iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
-    Entries come in the order of the log, without gaps or duplicates, even if the leader is lost on the way. If the log
-    does not reach back far enough, the chunks of a snapshot come first. The stream ends at the entry that was applied
-    last when the request arrived.
+    It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover. If
+    the requested entries have been compacted, it first yields the snapshot as `SnapshotChunk` objects. It ends with the
+    entry that was last applied when the request arrived.
 
-    A stream has one consumer. `close` may be called from any thread, and a waiting consumer then raises ClosedError.
-    Close a stream that you do not read to its end, using ``with`` or `close`.
+    Only one thread may iterate, but any thread may call `close`. If you may stop before the end, use a ``with`` block
+    or call `close`. The following errors are raised during iteration.
 
-    Iterating raises RequestTimeoutError after the deadline, NotLeaderError if this is a client of a single peer that
-    does not lead, OutOfOrderError if the peer left something out, and ClosedError if the client or the stream is
-    closed.
+    Raises:
+        RequestTimeoutError: The timeout expired before the end of the stream.
+        NotLeaderError: This is a single-peer client, and its peer is not the leader.
+        OutOfOrderError: The peer skipped entries.
+        ClosedError: The stream or the client was closed.
     """
 
-    def __init__(self, stream: streams.EntriesStream) -> None:
-        super().__init__(stream)
-        self._stream = stream
+    _stream: streams.EntriesStream
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry that was returned, or of a snapshot whose last chunk was returned.
+        """The index of the last entry returned, or of the snapshot once its last chunk has been returned.
 
-        To continue after an error, request another stream with this as the previous index.
+        To resume after an error, pass it as ``previous_index`` to `ZmqRaftClient.request_entries`.
         """
         return self._stream.last_index
 
@@ -100,21 +94,21 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
         return super().__next__() if entry is None else entry
 
     def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
-        """Iterate over batches of entries, and chunks, as they arrive. You may mix this with iterating over entries."""
+        """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
         return iterate(self._stream.next_batch)
 
 
 class UpdatesStream(_BlockingStream[int]):
-    """An iterator over the indexes of updates, in the order of the updates. Returned by ``request_updates``.
+    """An iterator over the log indexes of updates, as returned by `ZmqRaftClient.request_updates`.
 
-    Nothing is sent before the first index is requested. A stream has one consumer. `close` may be called from any
-    thread, and a waiting consumer then raises ClosedError. Close a stream that you do not read to its end, using
-    ``with`` or `close`. That cancels the updates under way, which may or may not get into the log.
+    Indexes are in the order of the updates. Nothing is sent until iteration starts.
+
+    Only one thread may iterate. Any thread may call `close`, which makes a blocked iteration raise
+    `~zmqraft.errors.ClosedError`. If you may stop before the end, use a ``with`` block or call `close`. That cancels
+    the updates in flight, but they may still be committed.
     """
 
-    def __init__(self, stream: streams.UpdatesStream) -> None:
-        super().__init__(stream)
-        self._stream = stream
+    _stream: streams.UpdatesStream
 
     def __next__(self) -> int:
         index = self._stream.next_index()
@@ -122,13 +116,16 @@ class UpdatesStream(_BlockingStream[int]):
 
 
 class BlockingClient(ClientBase):
-    """A client with its own I/O thread. Thread-safe. Close it, using ``with`` or `close`."""
+    """Base class of the clients that have their own I/O thread."""
 
     _driver_type = IoThread
     _driver: IoThread
 
     def close(self) -> None:
-        """Stop the thread and close the sockets. Pending requests fail with ClosedError. May be called twice."""
+        """Stop the I/O thread and close the sockets. Idempotent.
+
+        Pending requests fail with `~zmqraft.errors.ClosedError`.
+        """
         self._close()
 
     def request(
@@ -138,31 +135,55 @@ class BlockingClient(ClientBase):
         request_id: bytes | None = None,
         timeout: float | None = None,
     ) -> tuple[Any, ...]:
-        """Send one message of `Protocols`, and return the values of the first reply, unconverted.
+        """Send a raw protocol request, and return the first reply without interpreting it.
 
-        ``values`` are the values after the secret. ``request_id`` is for the messages that have one: RequestUpdate and
-        ConfigUpdate. With None, the client creates one. The message is sent again only over a new connection, and may
-        arrive more than once then. Raises LocalProtocolError if the values do not fit the message, RequestTimeoutError
-        after ``timeout``, and ClosedError.
+        The request is retried only after a reconnect, and may then be delivered more than once.
+
+        Args:
+            protocol: The message schema, one of `~zmqraft.protocol.Protocols`.
+            *values: The fields of the request after the secret.
+            request_id: The 12-byte id for messages that need one, such as RequestUpdate and ConfigUpdate. Generated if
+                None.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The decoded fields of the reply.
+
+        Raises:
+            LocalProtocolError: The values do not match the schema.
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
         """
         request = ProtocolRequest(protocol, self._secret, values, request_id)
-        return cast("tuple[Any, ...]", self._get(request, timeout))
+        return cast("tuple[Any, ...]", self._call(request, timeout))
 
     def request_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> list[bytes]:
-        """Send a message of your own type to the state machine, and return the frames of the first reply.
+        """Send a custom message to the peer's state machine, and return the first reply.
 
-        Types of one byte are reserved for the protocol. Pass a deadline, because a state machine does not have to
-        answer. The message is sent again only over a new connection (after the leader was lost), and may arrive more
-        than once then. Raises LocalProtocolError, RequestTimeoutError and ClosedError.
+        A state machine is not required to reply, so set a timeout. The message is retried only after a reconnect or
+        failover, and may then be delivered more than once.
+
+        Args:
+            message_type: The message type. One-byte types are reserved for the protocol.
+            *frames: The payload.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The frames of the reply.
+
+        Raises:
+            LocalProtocolError: The type is empty, or a frame is not bytes.
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
         """
         return self._result(self.submit_message(message_type, *frames, timeout=timeout))
 
     def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
-        """Send a message like `request_message`, but return a future of the reply instead of waiting."""
-        return cast("Future[list[bytes]]", self._ask(MessageRequest(self._secret, message_type, frames), timeout))
+        """Send a message like `request_message`, but return a future of the reply instead of blocking."""
+        return cast("Future[list[bytes]]", self._send(MessageRequest(self._secret, message_type, frames), timeout))
 
-    def _get(self, request: Request, timeout: float | None) -> Any:
-        return self._result(self._ask(request, timeout))
+    def _call(self, request: Request, timeout: float | None) -> Any:
+        return self._result(self._send(request, timeout))
 
     def _result(self, future: Future[_T]) -> _T:
         """Wait for a future, and cancel it if the wait is interrupted."""
@@ -173,7 +194,7 @@ class BlockingClient(ClientBase):
             future.cancel()
             raise
 
-    def __enter__(self: _Client) -> _Client:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -181,34 +202,72 @@ class BlockingClient(ClientBase):
 
 
 class ZmqProtocolSocket(BlockingClient):
-    """Sends messages to one peer, and repeats them over a new connection if the peer is silent."""
+    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
+
+    It is thread-safe. Use it as a context manager, or call `close`.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+    """
 
 
 class RaftRequests(BlockingClient):
-    """The requests that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
+    """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
     def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
-        """Append ``data`` to the replicated log, wait until it is committed and applied, and return its index.
+        """Append an entry to the log, and wait until the leader has committed and applied it.
 
-        ``request_id`` makes the update idempotent: if it is repeated with the same id within a few hours, by this
-        client or another, it gets into the log only once, and the same index is returned. Create an id with
-        `new_request_id`; with None, the client creates one.
+        The request id makes an update idempotent. If any client retries it with the same id before the id expires
+        (after several hours by default), the entry is appended only once, and the same index is returned.
 
-        Raises RequestTimeoutError after ``timeout``. The update may or may not be in the log then; repeat it with
-        the same id. Raises RequestExpiredError if the id is too old or too far in the future, NotLeaderError if this
-        is a client of a single peer that does not lead, LocalProtocolError if ``data`` is empty or too large, and
-        ClosedError if the client is closed.
+        Args:
+            request_id: An id from `~zmqraft.protocol.new_request_id`, or None to generate one. Pass your own if you
+                need to retry after a timeout or a restart.
+            data: The payload of the entry.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The log index of the entry.
+
+        Raises:
+            RequestTimeoutError: The timeout expired. The update may or may not be committed; retry it with the same
+                request id.
+            RequestExpiredError: The request id is too old, or too far in the future.
+            DiskFullError: The cluster is low on disk space.
+            AccessDeniedError: The client's key does not permit writes.
+            NotLeaderError: This is a single-peer client, and its peer is not the leader.
+            LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
+            ClosedError: The client is closed.
         """
         return self._result(self.submit_update(data, request_id=request_id, timeout=timeout))
 
     def submit_update(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
     ) -> Future[int]:
-        """Send an update like `request_update`, but return a future of its index instead of waiting.
+        """Send an update without waiting for it to commit.
 
-        Many updates can be in flight. They are sent in the order in which they were submitted, and sent again in that
-        order if the leader is lost. If ``in_flight_max`` of them are in flight, this call waits for room, and raises
-        RequestTimeoutError after ``timeout``. An update whose future was cancelled may still get into the log.
+        Updates are sent in submission order, and retried in that order after a failover. This call blocks only while
+        ``in_flight_max`` or ``in_flight_size_max`` is reached. Cancelling the future stops retries, but the update may
+        still be committed. Callbacks of the future run in the I/O thread and must not block.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The idempotency id; see `request_update`.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            A future of the log index. It fails with the errors of `request_update`.
+
+        Raises:
+            RequestTimeoutError: The timeout expired while waiting for capacity. The update was not sent.
+            LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
+            ClosedError: The client is closed.
         """
         return cast("Future[int]", run(self._submit(request_id, data, timeout)))
 
@@ -219,21 +278,27 @@ class RaftRequests(BlockingClient):
         *,
         timeout: float | None = None,
     ) -> UpdatesStream:
-        """Append all ``updates``, and return an iterator over their indexes, in the same order.
+        """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
 
-        Each update is its data, or a pair of request id and data. The iterator takes updates from ``updates`` while
-        the caller iterates, in the caller's thread, and keeps up to ``in_flight`` of them under way. So an endless
-        generator is fine. But while a generator waits for its next item, no indexes are returned either; use
-        `submit_update` in that case. If the leader is lost, the updates under way are sent again with the same ids,
-        in the same order. ``timeout`` applies to each update.
+        ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. No indexes
+        are returned while it blocks; use `submit_update` for a slow producer. After a failover, the updates in flight
+        are retried in order, with the same ids.
 
-        If an update fails for good, or ``updates`` raises, the iterator returns the indexes of all earlier updates and
-        then raises the error; see `request_update`. It takes and sends nothing more. Later updates that had already
-        been sent may or may not be in the log, so pass your own request ids if you want to repeat them. The same holds
-        if you stop early. In that case, close the iterator, using ``with`` or ``close()``.
+        If an update fails (see `request_update`) or ``updates`` raises, the iterator stops sending, yields the indexes
+        of all earlier updates, and then raises the error. Later updates that were already sent may still be committed,
+        as they may if you close the iterator early. Pass your own request ids to retry them safely.
 
-        This call itself raises ConfigurationError if ``in_flight`` is below 1 or the deadline is invalid, and
-        ClosedError.
+        Args:
+            updates: Payloads, or ``(request_id, payload)`` pairs.
+            in_flight: The maximum number of these updates in flight.
+            timeout: The time limit of each update in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            An iterator over the log indexes, in the order of ``updates``.
+
+        Raises:
+            ConfigurationError: ``in_flight`` or ``timeout`` is not positive.
+            ClosedError: The client is closed.
         """
         return UpdatesStream(self._stream_updates(streams.Source(iter(updates)), in_flight, timeout))
 
@@ -246,109 +311,242 @@ class RaftRequests(BlockingClient):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the entries after ``previous_index``, up to the one applied last when the request arrives.
+        """Read the log, up to the entry that is last applied when the request arrives.
 
-        ``count`` limits the number of entries. If the log no longer reaches back to ``previous_index``, the snapshot
-        comes first. To resume an interrupted download, pass the number of bytes that you have as ``snapshot_offset``.
+        If the entries after ``previous_index`` have been compacted, the stream starts with the snapshot.
 
-        With ``linearizable``, the stream contains everything that was committed before this call, even if the leader
-        has just been deposed. Reading the stream can raise NotSupportedError; see `read_index`.
+        Args:
+            previous_index: The index after which to start. 0 reads from the beginning.
+            count: The maximum number of entries, or None for no limit.
+            snapshot_offset: The number of snapshot bytes that you already have, to resume an interrupted download.
+            linearizable: Whether to guarantee that the stream includes everything committed before this call, even if
+                the leader has just been deposed. Iteration can then raise the errors of `read_index`.
+            timeout: The time limit of the whole stream in seconds. Defaults to the ``timeout`` option of the client.
 
-        ``timeout`` applies to the whole stream. This call raises LocalProtocolError and ClosedError. See
-        `EntriesStream` for the errors while reading.
+        Returns:
+            An iterator over snapshot chunks and entries. `EntriesStream` lists the errors that it raises.
+
+        Raises:
+            LocalProtocolError: An integer argument is out of range.
+            ClosedError: The client is closed.
         """
-        entries = self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout)
-        return EntriesStream(entries)
+        return EntriesStream(self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout))
 
     def read_index(self, *, timeout: float | None = None) -> int:
-        """Return an index for a linearizable read.
+        """Return a log index for a linearizable read.
 
-        State that includes all entries up to this index reflects everything that was committed before this call. The
-        leader first confirms that it still leads, with one round of messages to a majority. Concurrent reads share
-        such a round.
+        Uses the ReadIndex protocol (Raft thesis, §6.4): the leader confirms its leadership with one round trip to a
+        quorum, which concurrent reads share.
 
-        Raises NotSupportedError if the leader runs zmq-raft, NotLeaderError if this is a client of a single peer that
-        does not lead, RequestTimeoutError and ClosedError.
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            An index such that state applied up to it reflects every entry committed before this call.
+
+        Raises:
+            NotSupportedError: The leader runs zmq-raft.
+            NotLeaderError: This is a single-peer client, and its peer is not the leader.
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
         """
-        return cast(int, self._get(ReadIndexRequest(), timeout))
+        return cast(int, self._call(ReadIndexRequest(), timeout))
 
     def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
-        """Return a future of a read index; see `read_index`. Reads that are under way together share rounds."""
-        return cast("Future[int]", self._ask(ReadIndexRequest(), timeout))
+        """Request a read index like `read_index`, but return a future instead of blocking."""
+        return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
 
     def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
-        """Return the leader and the members of the cluster. Raises RequestTimeoutError and ClosedError."""
+        """Return the leader and the members of the cluster.
+
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The leader's view of the cluster or, for a single-peer client, that peer's view.
+
+        Raises:
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
+        """
         return self._result(self.submit_config(timeout=timeout))
 
     def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
-        """Return a future of what `request_config` returns."""
-        return cast("Future[ClusterInfo]", self._ask(ClusterInfoRequest(self._secret), timeout))
+        """Request the configuration like `request_config`, but return a future instead of blocking."""
+        return cast("Future[ClusterInfo]", self._send(ClusterInfoRequest(self._secret), timeout))
 
     def request_log_info(self, *, timeout: float | None = None) -> LogInfo:
-        """Return the term, indexes and sizes of a peer's log. Raises RequestTimeoutError and ClosedError."""
-        return cast(LogInfo, self._get(LogInfoRequest(self._secret), timeout))
+        """Return the term, the log indexes and the snapshot size.
+
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The state of the leader's log or, for a single-peer client, of that peer's log.
+
+        Raises:
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
+        """
+        return cast(LogInfo, self._call(LogInfoRequest(self._secret), timeout))
 
     def request_broadcast_url(self, *, timeout: float | None = None) -> str | None:
-        """Return the url at which the peer publishes entries while it leads, or None if it does not publish.
+        """Return the URL on which the peer publishes entries while it is the leader.
 
-        Raises RequestTimeoutError (also if the peer's state machine does not answer) and ClosedError.
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The URL, or None if the peer does not publish.
+
+        Raises:
+            RequestTimeoutError: The timeout expired, possibly because the peer's state machine ignores this request.
+            ClosedError: The client is closed.
         """
-        return cast("str | None", self._get(BroadcastUrlRequest(self._secret), timeout))
+        return cast("str | None", self._call(BroadcastUrlRequest(self._secret), timeout))
 
     def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Change the members of the cluster to ``peers``, pairs of id and url.
+        """Change the cluster membership.
 
-        Return the index of the entry that started the change.
+        Args:
+            request_id: The idempotency id; see `request_update`.
+            peers: The complete new membership, as ``(id, url)`` pairs.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
 
-        ``request_id`` makes this idempotent, as in `request_update`, and the errors are the same. In addition, this
-        raises ConfigUpdateRefusedError if the leader refuses the list, and ConfigUpdateInProgressError while another
-        change is under way.
+        Returns:
+            The log index of the entry that started the change.
+
+        Raises:
+            ConfigUpdateRefusedError: The leader rejected the new membership.
+            ConfigUpdateInProgressError: Another membership change is in progress.
+            RequestTimeoutError: The timeout expired. The change may or may not take effect; retry it with the same
+                request id.
+            RequestExpiredError: The request id is too old, or too far in the future.
+            NotLeaderError: This is a single-peer client, and its peer is not the leader.
+            ClosedError: The client is closed.
         """
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
-        return cast(int, self._get(request, timeout))
+        return cast(int, self._call(request, timeout))
 
     def forget_consumer(self, name: str, *, timeout: float | None = None) -> None:
-        """Keep no entries for a consumer any more, because it will not run again. See `ZmqRaftSubscriber`."""
-        self._get(ConsumerRequest(self._secret, new_request_id(), name, None), timeout)
+        """Remove a durable consumer, so that it no longer blocks log compaction.
+
+        Args:
+            name: The ``consumer`` name of a `ZmqRaftSubscriber` that will not run again.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Raises:
+            ConfigUpdateRefusedError: The leader rejected the request.
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
+        """
+        self._call(ConsumerRequest(self._secret, name, None), timeout)
 
 
 class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
-    """A client of a single peer. Requests that need the leader raise NotLeaderError if the peer does not lead."""
+    """A client for one specific peer, for monitoring and administration.
+
+    It has the request methods of `ZmqRaftClient`, but does not follow the leader. Requests that need the leader raise
+    `~zmqraft.errors.NotLeaderError` if the peer is not the leader.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+    """
 
 
 class ZmqRaftClient(ClusterClientBase, RaftRequests):
-    """A client of a cluster. It finds the leader, follows it when it changes, and repeats requests that got lost."""
+    """A client that reads and writes the replicated log of a cluster.
+
+    It connects on the first request, finds the leader, fails over when the leader changes, and retries lost requests.
+    It is thread-safe and runs its own I/O thread, so it cannot be used after a fork. Use it as a context manager, or
+    call `close`::
+
+        with ZmqRaftClient(["10.0.0.1", "10.0.0.2"], secret="demo", timeout=10) as client:
+            index = client.request_update(None, b"hello")
+            for entry in client.request_entries(index - 1):
+                print(entry.data)
+
+    By default, requests have no timeout and wait until the cluster is available.
+
+    Args:
+        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
+            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
+            other members.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+    """
 
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
-    """Follows the log of a cluster: an endless iterator over the entries after ``last_index``.
+    """An endless iterator over the committed entries of a cluster.
 
-    It returns entries of all types in order, without gaps or duplicates, even if leaders or messages are lost. If the
-    log no longer reaches back to ``last_index``, the chunks of a snapshot come first; see `SnapshotChunk`. A
-    subscriber is also a `ZmqRaftClient`, so you can send updates and all other requests through it, from any thread.
+    It yields `~zmqraft.protocol.LogEntry` objects of all types in log order, without gaps or duplicates, even across
+    failovers and lost messages. If the entries after ``last_index`` have been compacted, it first yields the snapshot
+    as `SnapshotChunk` objects::
 
-    A subscriber has one consumer. Closing it, from any thread, ends the iteration.
+        with ZmqRaftSubscriber("10.0.0.1", secret="demo") as subscriber:
+            for item in subscriber:
+                if isinstance(item, LogEntry) and item.is_state:
+                    print(item.index, item.data)
 
-    Register callbacks for these events with `on`. They run in the client's thread, so they must not wait for it.
+    Only one thread may iterate. Any thread may call `close`, which ends the iteration, or use the subscriber as a
+    `ZmqRaftClient`.
 
-    - ``fresh`` (): everything that the cluster has applied has arrived here
-    - ``stale`` (index): something is missing, or may be; ``index`` is the last one known
-    - ``pulse`` (index, term, entries): the leader has published the entries up to ``index``, or a heartbeat
-    - ``timeout`` (): nothing was published for ``broadcast_timeout``, so the subscriber looks for the leader
+    Register callbacks for the following events with `on`. They run in the I/O thread and must not block.
+
+    - ``fresh()``: The subscriber has received every entry that the cluster has applied.
+    - ``stale(index)``: Entries are or may be missing. ``index`` is the highest index known to be applied.
+    - ``pulse(index, term, entries)``: The leader has published the entries up to ``index``, or a heartbeat.
+    - ``timeout()``: Nothing was published for ``broadcast_timeout`` seconds, so the subscriber searches for the leader
+      again.
+
+    Args:
+        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
+            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
+            other members.
+        last_index: The index of the last entry that you already have. Iteration starts after it.
+        consumer: A durable consumer name. The cluster then retains every entry that you have not marked with `done`,
+            even while your application is not running.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        LocalProtocolError: ``last_index`` is out of range.
     """
 
     def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
-        """Return the next entry or chunk. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        """Return the next entry or snapshot chunk.
+
+        Args:
+            timeout: How long to wait in seconds, or None to wait indefinitely.
+
+        Raises:
+            RequestTimeoutError: Nothing arrived within the timeout.
+            CompactedError: This is a consumer, and entries that it has not read were compacted.
+            ClosedError: The subscriber is closed.
+        """
         return self._reader.next_entry() or run(self._reader.entry(timeout))
 
     def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
-        """Return the next entries that arrived together, or a chunk. You may mix calls of this and of `get`."""
+        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it."""
         return run(self._reader.batch(timeout))
 
     def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
-        """Iterate over batches of entries, and chunks, until the subscriber is closed."""
+        """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
         return iterate(lambda: self._unless_closed(self._reader.batch()))
 
     def __iter__(self) -> Iterator[LogEntry | SnapshotChunk]:
@@ -359,18 +557,38 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
-    """What one peer publishes while it leads: an endless iterator over (term, last applied index, entries).
+    """An endless iterator over the raw broadcast of one peer, which publishes only while it is the leader.
 
-    Heartbeats are messages without entries. Messages get lost if the consumer is slow or the connection breaks. If the
-    entries do not follow on the previous ones, fetch the missing ones with ``request_entries``, or use
-    `ZmqRaftSubscriber` instead.
+    It yields ``(term, last_applied, entries)`` tuples; a heartbeat has no entries. Messages are lost if the consumer is
+    slow or the connection breaks. Fill gaps with `request_entries`, or use `ZmqRaftSubscriber`, which does that for
+    you.
 
-    If you register a callback for ``pulse`` with `on`, it gets the messages instead of the iterator, as (index, term,
-    entries). The event ``timeout`` says that nothing was published for 5 seconds.
+    Register callbacks for the following events with `on`. They run in the I/O thread and must not block.
+
+    - ``pulse(index, term, entries)``: A message has arrived. While this event has a callback, the iterator receives
+      nothing.
+    - ``timeout()``: Nothing was published for 5 seconds.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
     """
 
     def get(self, timeout: float | None = None) -> Broadcast:
-        """Return the next message. Raises RequestTimeoutError after ``timeout``, and ClosedError."""
+        """Return the next message, as ``(term, last_applied, entries)``.
+
+        Args:
+            timeout: How long to wait in seconds, or None to wait indefinitely.
+
+        Raises:
+            RequestTimeoutError: Nothing arrived within the timeout.
+            ClosedError: The subscriber is closed.
+        """
         return run(self._queue.get(timeout))
 
     def __iter__(self) -> Iterator[Broadcast]:

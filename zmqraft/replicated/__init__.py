@@ -1,4 +1,4 @@
-"""Python objects that have the same state on every peer of a cluster."""
+"""Python objects whose state is replicated to every peer of a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Client`: calls replicated objects from programs that do not hold them."""
+"""`Client`, which calls replicated objects from a process that holds no replica."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class _Source:
 
 
 class ClientBase(Caller, ABC):
-    """What the blocking `Client` and the one for asyncio share. Coroutines of a blocking client never suspend."""
+    """Base class of the blocking and asyncio `Client`. The coroutines of a blocking client never suspend."""
 
     def __init__(
         self,
@@ -62,11 +62,6 @@ class ClientBase(Caller, ABC):
         keys: str | Path | None = None,
         timeout: float | None = DEADLINE_S,
     ) -> None:
-        """``peers`` maps ids to ``host:port``, or has only the addresses, of one peer or more.
-
-        ``keys`` and ``secret`` are those of `Peer`, but this program needs a key file of its own. ``timeout`` limits
-        each call, in seconds. Raises ConfigurationError.
-        """
         super().__init__(timeout)
         self._options = ClientOptions(secret=checked_secret(secret, keys), keys=keys)
         self._peers = dict(peers) if isinstance(peers, Mapping) else {}
@@ -93,9 +88,16 @@ class ClientBase(Caller, ABC):
         request_id: bytes | None = None,
         tracer: Tracer | None = None,
     ) -> Self:
-        """Return the same client with other options for its calls; see `Peer.options`.
+        """Return a view of this client with different call options: ``client.options(timeout=3).apply(...)``.
 
-        ``object`` is the name of the object to call, if the peers use another one than that of the class.
+        Args:
+            object: The name of the object to call, if the peers do not register it under its class name.
+            timeout: The time limit of each call in seconds. None keeps the current one.
+            request_id: An id from `new_request_id`. A command that is retried with the same id takes effect only once.
+            tracer: An OpenTelemetry tracer, which records a span for each call of `apply`.
+
+        Raises:
+            ValueError: An option is invalid.
         """
         other = super().options(timeout=timeout, request_id=request_id, tracer=tracer)
         other._object = object or self._object
@@ -110,7 +112,7 @@ class ClientBase(Caller, ABC):
             if error.problem is not None:
                 raise
             raise RequestTimeoutError(
-                f"no answer from {' or '.join(map(str, self._addresses))} before the deadline, and nothing was "
+                f"no answer from {' or '.join(map(str, self._addresses))} within the timeout, and nothing was "
                 "changed. Check the addresses, that a majority of the peers are running, and that their programs have "
                 f"the object {owner.__name__}."
             ) from None
@@ -217,28 +219,68 @@ class ClientBase(Caller, ABC):
 
 
 class Client(ClientBase):
-    """Calls the objects of a cluster. Thread-safe. Use it in a ``with`` block, or close it.
+    """A client that calls the commands and queries of replicated objects without holding a replica.
 
-    The cluster's programs pass objects of the same classes to `Peer`.
+    Name each method by its class. The peers must have an object of that class. The client is thread-safe. Use it as a
+    context manager, or call `close`::
+
+        with Client(PEERS, secret="demo") as client:
+            client.apply(KeyValue.put, "color", "blue")
+            print(client.query(KeyValue.get, "color"))
+
+    Args:
+        peers: One or more members: a mapping from id to ``host:port``, or an iterable of addresses.
+        secret: The cluster secret. Required unless ``keys`` is given.
+        keys: The path of this process's own key file; see ``zmqraft keys --help``.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or ``timeout`` is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given.
     """
 
     def _connect(self, urls: Urls) -> None:
         self._client = ZmqRaftClient(urls, self._options)
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on every peer, and return its result: ``client.apply(Counter.add, 5)``.
+        """Run a command on every peer: ``client.apply(Counter.add, 5)``.
 
-        Raises the exception of the command, or CommandError if this program does not have its type. After the deadline,
-        raises OutcomeUnknownError, or RequestTimeoutError if the cluster did not answer at all. Also raises
-        ClosedError.
+        An exception raised by the command is re-raised here.
+
+        Args:
+            command: A `command` method, accessed on its class.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The command's result.
+
+        Raises:
+            OutcomeUnknownError: The timeout expired, and the command may still take effect. Retry with the error's
+                ``request_id``.
+            RequestTimeoutError: The timeout expired before the command was sent.
+            CommandError: The command raised an exception whose class this process does not have, or not all members
+                support the command yet.
+            ClosedError: The client is closed.
         """
         return cast(_R, run(self._apply(command, args, kwargs)))
 
     def query(self, query: ClassQuery[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Return the result of a method with `query`: ``client.query(Counter.top, 10)``.
+        """Run a linearizable query on a peer: ``client.query(Counter.top, 10)``.
 
-        It sees everything that was confirmed to any program before this call. Raises the exception of the method,
-        RequestTimeoutError or ClosedError.
+        The query sees every write acknowledged before this call. An exception raised by the query is re-raised here.
+
+        Args:
+            query: A `~zmqraft.query` method, accessed on its class.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The query's result.
+
+        Raises:
+            RequestTimeoutError: The timeout expired.
+            ClosedError: The client is closed.
         """
         return cast(_R, run(self._query(query, args, kwargs)))
 
@@ -249,7 +291,7 @@ class Client(ClientBase):
             return getattr(client, name)(*arguments, timeout=timeout)
 
     def close(self) -> None:
-        """Close the connections. May be called twice."""
+        """Close the connections. Idempotent."""
         self._client.close()
 
     def __enter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""A replicated dictionary whose entries can expire, and be watched."""
+"""A replicated key-value store with expiration and watches."""
 
 from __future__ import annotations
 
@@ -25,7 +25,13 @@ _Seen = tuple[int, dict[str, tuple[Any, int]]]
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A new value of a key, or None if the key was deleted. ``revision`` is the log index of the change."""
+    """A change reported by `KeyValue.watch`.
+
+    Attributes:
+        key: The key that changed.
+        value: The new value, or None if the key was deleted.
+        revision: The log index of the change.
+    """
 
     key: str
     value: Any
@@ -46,10 +52,18 @@ class _AsyncPeer(Protocol):
 
 
 class KeyValue(Replicated):
-    """Values by key. Keys are text; values are anything that a command may take, except None.
+    """A replicated key-value store with compare-and-swap, expiration and watches.
 
-    Each change has a revision, which only grows. To change only what nobody else has changed meanwhile, pass the
-    ``revision`` that you have read, or 0 for a key that must not exist yet.
+    Keys are strings. A value can be anything that is valid as a command argument, except None. Read the store like a
+    dict, and write to it through `Peer.apply`::
+
+        store = KeyValue()
+        with Peer(me, PEERS, store, data_dir="data", secret="demo") as peer:
+            peer.apply(store.put, "color", "blue")
+            print(store["color"])
+
+    Each change has a monotonically increasing revision. For compare-and-swap, pass the revision that you have read, or
+    0 to require that the key does not exist.
     """
 
     def __init__(self) -> None:
@@ -68,17 +82,17 @@ class KeyValue(Replicated):
 
     @query
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or ``default``."""
+        """Return the value of a key, or ``default`` if it does not exist."""
         return self._values.get(key, (default,))[0]
 
     @query
     def get_with_revision(self, key: str) -> tuple[Any, int]:
-        """Return the value and the revision of a key, or None and 0 if it does not exist."""
+        """Return ``(value, revision)`` for a key, or ``(None, 0)`` if it does not exist."""
         return self._values.get(key, (None, 0))
 
     @query
     def items(self, prefix: str = "") -> dict[str, Any]:
-        """Return the values of all keys that begin with ``prefix``."""
+        """Return a dict of all keys that start with ``prefix``, and their values."""
         return {key: value for key, (value, _) in self._values.items() if key.startswith(prefix)}
 
     def __getitem__(self, key: str) -> Any:
@@ -88,7 +102,7 @@ class KeyValue(Replicated):
         return iter(self._values)
 
     def keys(self) -> Iterator[str]:
-        """Return the keys, also for ``dict(store)``."""
+        """Return an iterator over the keys."""
         return iter(self._values)
 
     def __contains__(self, key: object) -> bool:
@@ -101,9 +115,19 @@ class KeyValue(Replicated):
 
     @command
     def put(self, key: str, value: Any, *, ttl: float | None = None, revision: int | None = None) -> int:
-        """Set a value, and return its revision. It expires after ``ttl`` seconds, unless it is set again.
+        """Set the value of a key.
 
-        Returns 0 and changes nothing if the key has another revision than ``revision``.
+        Args:
+            key: The key.
+            value: The new value.
+            ttl: Seconds until the key expires unless it is set or renewed again. None means never.
+            revision: If given, write only if this is the key's current revision. 0 means that the key must not exist.
+
+        Returns:
+            The new revision, or 0 if ``revision`` did not match.
+
+        Raises:
+            ValueError: The value is None.
         """
         if value is None:
             raise ValueError(f"a value cannot be None; use delete({key!r})")
@@ -111,7 +135,15 @@ class KeyValue(Replicated):
 
     @command
     def delete(self, key: str, *, revision: int | None = None) -> int:
-        """Delete a key, and return the revision of that. Returns 0 if it does not exist or has another revision."""
+        """Delete a key.
+
+        Args:
+            key: The key.
+            revision: If given, delete only if this is the key's current revision.
+
+        Returns:
+            The revision of the deletion, or 0 if the key did not exist or ``revision`` did not match.
+        """
         if key not in self._values:
             return 0
         return self._change({key: None}, None, {} if revision is None else {key: revision})
@@ -120,9 +152,15 @@ class KeyValue(Replicated):
     def update(
         self, values: dict[str, Any], *, ttl: float | None = None, revisions: Mapping[str, int] | None = None
     ) -> int:
-        """Set several values in one step, and delete the keys whose value is None. Return the revision.
+        """Set and delete several keys atomically.
 
-        Returns 0 and changes nothing if a key has another revision than the one in ``revisions``.
+        Args:
+            values: The new values by key. None deletes a key.
+            ttl: Seconds until the keys expire. None means never.
+            revisions: The expected revisions by key. If any of them does not match, nothing is written.
+
+        Returns:
+            The new revision, or 0 if a revision did not match.
         """
         return self._change(values, ttl, revisions or {})
 
@@ -150,9 +188,15 @@ class KeyValue(Replicated):
 
     @command
     def renew(self, key: str, *, ttl: float, revision: int) -> bool:
-        """Let a key expire ``ttl`` seconds from now. This is not a change, so it has no revision.
+        """Reset the expiration time of a key. This does not change its revision or notify watches.
 
-        Returns False and changes nothing if the key has another revision than ``revision``.
+        Args:
+            key: The key.
+            ttl: Seconds from now until the key expires.
+            revision: The key's expected revision.
+
+        Returns:
+            False if the key does not exist or ``revision`` did not match.
         """
         if key not in self._values or self.get_with_revision(key)[1] != revision:
             return False
@@ -194,10 +238,19 @@ class KeyValue(Replicated):
         self, peer: _AsyncPeer, key: str, value: Any, *, ttl: float = 10.0
     ) -> AbstractAsyncContextManager[None]: ...
     def keep(self, peer: Any, key: str, value: Any, *, ttl: float = 10.0) -> Any:
-        """Set a value until the end of a block: ``with store.keep(peer, "services/api/1", url):``.
+        """Keep a key set for the duration of a block: ``with store.keep(peer, "services/api/1", url):``.
 
-        If the program dies, or loses its connection, the value expires after ``ttl`` seconds. When the connection is
-        back, it is set again.
+        The key is renewed in the background, and deleted when the block ends. If the process crashes or loses its
+        connection, the key expires. It is set again when the connection recovers.
+
+        Args:
+            peer: The peer or observer that holds this store.
+            key: The key.
+            value: The value.
+            ttl: Seconds after the last renewal until the key expires.
+
+        Returns:
+            A context manager, which is asynchronous if ``peer`` is an asyncio peer.
         """
         return (self._keep_async if hasattr(peer, "__aenter__") else self._keep)(peer, key, value, ttl)
 
@@ -253,9 +306,17 @@ class KeyValue(Replicated):
     @overload
     def watch(self, peer: _AsyncPeer, prefix: str = "") -> AsyncIterator[Change]: ...
     def watch(self, peer: Any, prefix: str = "") -> Any:
-        """Yield what the keys that begin with ``prefix`` contain, and then every change.
+        """Iterate over the current keys with a prefix, and then over every change to them.
 
         If a key changes several times while the caller is busy, only the last change is reported.
+
+        Args:
+            peer: The peer or observer that holds this store.
+            prefix: The key prefix to watch. The default matches all keys.
+
+        Returns:
+            An iterator of `~zmqraft.replicated.key_value.Change` objects, which is asynchronous if ``peer`` is an
+            asyncio peer.
         """
         return self._watch_async(peer, prefix) if hasattr(peer, "__aenter__") else self._watch(peer, prefix)
 

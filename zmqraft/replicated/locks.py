@@ -38,7 +38,10 @@ class LockTable(Replicated):
     def acquire(self, name: str, ttl: float, ended: int = 0) -> int | None:
         """Return a fencing token, or None if the lock is held.
 
-        ``ended`` is the index of the last renewal if the caller has seen the lease end.
+        ``ended`` is the index of the last renewal if the caller has seen the lease expire.
+
+        Raises:
+            ValueError: ``ttl`` is not positive.
         """
         if not 0 < ttl < math.inf:
             raise ValueError(f"ttl must be a positive number of seconds, not {ttl!r}")
@@ -79,32 +82,40 @@ class LockTable(Replicated):
 
 @dataclass
 class Lease:
-    """A lock that this program holds.
+    """A held lock, as yielded by `Peer.lock`.
 
-    A program can be paused for longer than its lease. To be safe, pass ``token`` along with each write, and let the
-    receiver refuse tokens that are lower than the highest one it has seen.
+    A process can stall for longer than its lease without noticing. To protect an external resource, send ``token`` with
+    each write, and have the resource reject tokens lower than the highest one it has seen.
+
+    Attributes:
+        name: The name of the lock.
+        token: The fencing token, which increases with each acquisition.
+        ends_at: When the lease expires, on the `time.monotonic` clock.
     """
 
     name: str
     token: int
-    #: The end of the lease on this machine's monotonic clock.
     ends_at: float
     _now: Callable[[], float] = field(default=time.monotonic, repr=False, compare=False)
 
     @property
     def remaining(self) -> float:
-        """The time until the lease ends, in seconds. It is never quite 0, so that it can be a deadline."""
+        """The seconds until the lease expires. Always at least 0.001, so that it is a valid ``timeout``."""
         return max(0.001, self.ends_at - self._now())
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease has not ended yet."""
+        """Whether the lease is still valid."""
         return self._now() < self.ends_at
 
     def check(self) -> None:
-        """Raise LeaseLostError if the lease has ended."""
+        """Verify that the lease is still valid.
+
+        Raises:
+            LeaseLostError: The lease has expired.
+        """
         if not self.is_held:
-            raise LeaseLostError(f"the lease of the lock {self.name!r} has ended, so another program may hold it")
+            raise LeaseLostError(f"the lease on lock {self.name!r} has expired, so another process may hold it")
 
 
 def end_of(began: float, ttl: float) -> float:

@@ -97,11 +97,27 @@ class _AgreedVersion:
 
 
 class Replicated:
-    """Base class of objects that have the same state on every peer.
+    """Base class of objects whose state is replicated to every peer.
 
-    The state is the instance's attributes. Methods with `command` change it, through `Peer.apply`. They run on every
-    peer, in the same order, so their effects may depend only on the state, the arguments, and `now`, `random` and
-    `log_index`. Do not use clocks, files, global variables or the order of a set.
+    The state consists of the instance attributes. Only methods decorated with `command` may modify it, and they are
+    called through `Peer.apply`::
+
+        class Counter(Replicated):
+            def __init__(self) -> None:
+                self.total = 0
+
+            @command
+            def add(self, amount: int = 1) -> int:
+                self.total += amount
+                return self.total
+
+    Commands run on every peer in the same order, so they must be deterministic: they may depend only on the state,
+    their arguments, `now`, `random` and `log_index`. Do not use clocks, files, global variables or the iteration order
+    of a set.
+
+    Attributes:
+        version: The version of the class's behavior. Increase it when a command changes, and enable the new behavior
+            based on ``self.version``, which is the lowest version among all members.
     """
 
     __slots__ = ("__weakref__", "_moment")
@@ -110,8 +126,6 @@ class Replicated:
     _own_version = 1
 
     if TYPE_CHECKING:
-        #: Increase this when commands behave differently, and let the new behavior depend on ``self.version``, which is
-        #: the lowest version of all members.
         version: int = 1
     else:
         version = _AgreedVersion()
@@ -155,40 +169,48 @@ class Replicated:
 
     @property
     def now(self) -> datetime:
-        """The time of the log entry, in UTC. It is the same on every peer and never goes backward."""
+        """The timestamp of the current log entry, in UTC. It is the same on every peer and never goes backward."""
         moment = self._moment
         return datetime.fromtimestamp(time.time() if moment is None else moment.time_us / 1e6, UTC)
 
     @property
     def random(self) -> random.Random:
-        """Random numbers that are the same on every peer. They are not secret."""
+        """A random number generator that gives the same values on every peer. Not cryptographically secure."""
         return _unseeded if self._moment is None else self._moment.random
 
     @property
     def log_index(self) -> int:
-        """The index of the log entry, which only grows. Use it for ids and fencing tokens."""
+        """The index of the current log entry. It increases monotonically, so it suits ids and fencing tokens."""
         return 0 if self._moment is None else self._moment.index
 
     def upgrade(self, old_version: int) -> None:
-        """Convert the state. Called as a command as soon as all members support the new `version`."""
+        """Migrate the state to a new ``version``. Runs as a command once all members support that version.
+
+        Args:
+            old_version: The version of the state before the migration.
+        """
 
     def expires_at(self) -> datetime | None:
-        """Return when `expire` has something to do, or None. This is called often, so it must be fast."""
+        """Return when `expire` should run next, or None. This is called frequently, so it must be fast."""
         times = [each.expires_at() for each in vars(self).values() if isinstance(each, Replicated)]
         return min(filter(None, times), default=None)
 
     def expire(self) -> None:
-        """Remove what has expired at `now`. Called as a command, soon after the time in `expires_at`."""
+        """Remove state that has expired at `now`. Runs as a command soon after the time from `expires_at`."""
         for each in vars(self).values():
             if isinstance(each, Replicated):
                 each.expire()
 
     def dump(self) -> Any:
-        """Return the state for a snapshot. Override this and `load` to store it in another form."""
+        """Return the state to store in a snapshot. Override this and `load` to customize the format."""
         return vars(self)
 
     def load(self, state: Any) -> None:
-        """Restore what `dump` has returned. The object is new, or has its initial state."""
+        """Restore the state from a snapshot. The object is uninitialized or in its initial state.
+
+        Args:
+            state: A value that `dump` returned.
+        """
         vars(self).update(state)
 
 
@@ -252,7 +274,7 @@ class Signature:
         return given, defaults
 
     def bind_command(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Do the same as `bind`, but count arguments that equal their default values among these.
+        """Return the same as `bind`, but treat arguments that equal their default values as omitted.
 
         Members that do not know a parameter yet can do without its default value.
         """
@@ -368,10 +390,30 @@ class Query(_Method, Generic[_S, _P, _R]):
 
 
 def command(method: Callable[Concatenate[_S, _P], _R]) -> Command[_S, _P, _R]:
-    """Mark a method that changes the state. Run it with `Peer.apply` or `Client.apply`."""
+    """Mark a method that modifies the state. Call it with `Peer.apply` or `Client.apply`.
+
+    Args:
+        method: A deterministic method of a `Replicated` subclass. All its parameters must be passable by name.
+
+    Returns:
+        The command. On an object that does not belong to a running peer, it can be called directly, as in unit tests.
+
+    Raises:
+        TypeError: The method is a coroutine or generator function, or has variadic or positional-only parameters.
+    """
     return Command(method)
 
 
 def query(method: Callable[Concatenate[_S, _P], _R]) -> Query[_S, _P, _R]:
-    """Mark a method that only reads the state, so that a `Client` may call it."""
+    """Mark a read-only method, so that it can be called remotely with `Client.query`.
+
+    Args:
+        method: A method of a `Replicated` subclass. All its parameters must be passable by name.
+
+    Returns:
+        The query. On an instance, it remains an ordinary method.
+
+    Raises:
+        TypeError: The method is a coroutine or generator function, or has variadic or positional-only parameters.
+    """
     return Query(method)

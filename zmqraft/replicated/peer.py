@@ -1,7 +1,6 @@
-"""The blocking `Peer`, for programs with threads, and what it shares with the one for asyncio.
+"""The blocking `Peer` and `Observer`, and the base classes that they share with their asyncio versions.
 
-Code that has to wait is written once, as coroutines. Those of a blocking peer never suspend; see
-`zmqraft.client.io.waiting`.
+Code that waits is written once, as coroutines. Those of a blocking peer never suspend; see `zmqraft.client.io.waiting`.
 """
 
 from __future__ import annotations
@@ -80,11 +79,16 @@ class Caller:
     def options(
         self, *, timeout: float | None = None, request_id: bytes | None = None, tracer: Tracer | None = None
     ) -> Self:
-        """Return the same peer with other options for its calls: ``peer.options(timeout=3).apply(...)``.
+        """Return a view of this peer with different call options: ``peer.options(timeout=3).apply(...)``.
 
-        If you repeat a command with the same ``request_id`` (see `new_request_id`), it takes effect only once, even
-        after a restart. With a ``tracer`` of OpenTelemetry, each call of `apply` is a span. Raises ValueError if an
-        option is wrong.
+        Args:
+            timeout: The time limit of each call in seconds. None keeps the current one.
+            request_id: An id from `new_request_id`. A command that is retried with the same id takes effect only once,
+                even after a restart.
+            tracer: An OpenTelemetry tracer, which records a span for each call of `apply`.
+
+        Raises:
+            ValueError: An option is invalid.
         """
         if request_id is not None and (type(request_id), len(request_id)) != (bytes, REQUEST_ID_SIZE):
             raise ValueError(f"not a request id: {shown(request_id)}; create one with new_request_id()")
@@ -151,7 +155,7 @@ class _Threads(Runner):
 
 
 class PeerBase(Caller, ABC):
-    """What the blocking `Peer` and the one for asyncio share."""
+    """Base class of the blocking and asyncio `Peer`."""
 
     _runner_type: ClassVar[type[Runner]]
 
@@ -170,23 +174,6 @@ class PeerBase(Caller, ABC):
         wait: bool = True,
         timeout: float | None = DEADLINE_S,
     ) -> None:
-        """``me`` is the id of this peer, and ``peers`` maps the id of every peer to its ``host:port``.
-
-        ``objects`` is one object, several, or a dict of objects by name. The peer keeps its data in a subdirectory of
-        ``data_dir`` with its id as the name. A new peer that is not in ``peers`` yet needs ``bind``, its own
-        ``host:port``. At another one, ``pub``, the peer sends the log to subscribers (see
-        `zmqraft.client.ZmqRaftSubscriber`).
-
-        ``keys`` is the path of this program's key file, which encrypts all connections and admits only programs with a
-        key. Then each address in ``peers`` ends with the public key of the peer: ``host:port?key=...``. See ``zmqraft
-        keys --help``. Meanwhile, programs without keys can use the addresses in ``plain``. Without keys, all programs
-        of the cluster need the same ``secret``, which keeps clusters apart but protects nothing.
-
-        With ``wait=False``, the ``with`` block is entered before the peer can serve; see `ready`. Then calls wait
-        instead. ``timeout`` limits each call, in seconds.
-
-        Raises ConfigurationError, TypeError or ValueError.
-        """
         self._runner = self._runner_type()
         secret = self._protect(secret, keys)
         connect = embedded(me, peers, data_dir, secret, self._runner.keys, bind, pub, plain)
@@ -204,20 +191,28 @@ class PeerBase(Caller, ABC):
 
     @property
     def id(self) -> str:
-        """The id of the peer."""
+        """The id of this peer."""
         return self._node.replica.id
 
     @property
     def ready(self) -> bool:
-        """Whether the peer can serve: it has caught up with the others and knows a leader."""
+        """Whether the peer has caught up with the cluster and knows the leader."""
         return self._node.is_ready
 
     def on(self, event: Literal["leader"], callback: Callable[[str | None, str], object]) -> None:
-        """Call a function with the id of the leader and the reason, whenever another peer becomes leader.
+        """Register a callback for leader changes.
 
-        While there is no leader, the id is None. Register the function before the ``with`` block, to hear of the first
-        leader. It runs between two commands, so it may read the objects, but it must not wait for anything. Only the
-        peer itself calls it, not an `Observer`, or another worker.
+        Register it before starting the peer to be notified of the first leader. The callback runs between commands, so
+        it may read the objects, but it must not block. It is called only in the voting peer, not in an `Observer` or in
+        additional worker processes.
+
+        Args:
+            event: Must be ``"leader"``.
+            callback: Called with the id of the new leader (None while there is none) and the reason for the change.
+
+        Raises:
+            ValueError: The event is unknown.
+            TypeError: The callback is a coroutine function.
         """
         if event != "leader":
             raise ValueError(f"there is no event {event!r}, only 'leader'")
@@ -262,7 +257,7 @@ class PeerBase(Caller, ABC):
         except RequestTimeoutError:
             raise
         except TimeoutError:
-            raise RequestTimeoutError(f"{self.id} has not applied the newest entries before the deadline") from None
+            raise RequestTimeoutError(f"{self.id} has not applied the latest entries within the timeout") from None
         self._node.check_usable()
 
     async def _changes(self, target: Replicated) -> AsyncGenerator[int]:
@@ -309,7 +304,7 @@ class PeerBase(Caller, ABC):
 
 
 class ObserverBase(PeerBase):
-    """What both kinds of observers share."""
+    """Base class of the blocking and asyncio `Observer`."""
 
     def __init__(
         self,
@@ -321,7 +316,6 @@ class ObserverBase(PeerBase):
         wait: bool = True,
         timeout: float | None = DEADLINE_S,
     ) -> None:
-        """The arguments are those of `Peer`. A key for a program that only reads needs no more than the role reader."""
         self._runner = self._runner_type()
         secret = self._protect(secret, keys)
         node = Node("observer", peers, objects, self._runner, secret=secret, connect=Observation, is_member=False)
@@ -329,19 +323,56 @@ class ObserverBase(PeerBase):
 
 
 class Peer(PeerBase):
-    """One peer of a cluster, with objects that have the same state on every peer. Use it in a ``with`` block.
+    """A cluster member that replicates Python objects.
 
-    The methods may be called from any thread.
+    Start one peer per machine, each with the same ``peers`` and objects of the same classes. Modify the objects with
+    `apply`, and read their attributes directly. The cluster is available while a majority of its peers are::
+
+        PEERS = {"a": "10.0.0.1:8047", "b": "10.0.0.2:8047", "c": "10.0.0.3:8047"}
+
+        counter = Counter()
+        with Peer("a", PEERS, counter, data_dir="data", secret="demo") as peer:
+            peer.apply(counter.add, 5)
+            print(counter.total)
+
+    Local reads may lag behind writes made through other peers; call `refresh` first for a linearizable read. All
+    methods are thread-safe. For asyncio, use `zmqraft.asyncio.Peer`.
+
+    Args:
+        me: The id of this peer.
+        peers: The initial members, as a mapping from id to ``host:port``. With ``keys``, each address ends with that
+            peer's public key: ``host:port?key=...``.
+        objects: The objects to replicate: one, an iterable, or a mapping from name to object. The default name is the
+            class name.
+        data_dir: The parent of the data directory. The peer stores its data in the subdirectory named ``me``.
+        secret: A string that all members and clients share. It separates clusters, but provides no security. Required
+            unless ``keys`` is given.
+        keys: The path of this process's key file; see ``zmqraft keys --help``. Enables encryption and authentication on
+            all connections.
+        bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
+        pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
+        plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
+        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or the data directory is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given, or an object cannot be replicated.
+        ValueError: Another argument is invalid.
     """
 
     _runner_type = _Threads
     _runner: _Threads
 
     def start(self) -> None:
-        """Run the peer until `close` is called, or the program ends. A ``with`` block does both.
+        """Start the peer and, unless ``wait=False``, wait until it is `ready`.
 
-        This is for programs without a place for such a block, like an application for Flask or Django. A peer does not
-        work in processes that are forked after its start.
+        Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
+        is called or the process exits. It cannot be used in processes that are forked after this call.
+
+        Raises:
+            ConfigurationError: An address or the data directory cannot be used.
+            StorageError: The stored data cannot be used.
         """
         self._node.check_new()
         atexit.register(self._node.close)
@@ -364,19 +395,34 @@ class Peer(PeerBase):
         return ThreadSignal(self._runner.check_may_wait)
 
     def close(self) -> None:
-        """Stop the peer. May be called twice."""
+        """Stop the peer. Idempotent."""
         self._node.close()
         if not self._node.is_elsewhere:
             self._runner.close()
         atexit.unregister(self._node.close)
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on every peer, and return its result: ``peer.apply(counter.add, 5)``.
+        """Run a command on every peer: ``peer.apply(counter.add, 5)``.
 
-        When this returns, the command is stored by a majority of the peers, and this peer's object has changed. Raises
-        the exception of the command, or CommandError if this program does not have its type. After the deadline, raises
-        OutcomeUnknownError, or RequestTimeoutError if the peer could not serve at all. Also raises ReplicaFailedError
-        or ClosedError.
+        When this returns, a majority of the peers have stored the command, and the local object reflects it. An
+        exception raised by the command is re-raised here.
+
+        Args:
+            command: A `command` method of one of this peer's objects.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The command's result.
+
+        Raises:
+            OutcomeUnknownError: The timeout expired, and the command may still take effect. Retry with the error's
+                ``request_id``.
+            RequestTimeoutError: The timeout expired before the command was sent.
+            CommandError: The command raised an exception whose class this process does not have, or not all members
+                support the command yet.
+            ReplicaFailedError: This peer's objects are unusable.
+            ClosedError: The peer is closed.
         """
         return cast(_R, run(self._apply(command, args, kwargs)))
 
@@ -391,26 +437,47 @@ class Peer(PeerBase):
         return result.result()
 
     def drop(self, name: str) -> None:
-        """Delete the state of an object that no program of the cluster has any more. Until then, snapshots keep it.
+        """Delete the stored state of an object that has been removed from the application.
 
-        Raises CommandError if a peer still has the object, and the same errors as `apply`.
+        Until it is dropped, the state stays in snapshots. This can raise the same errors as `apply`.
+
+        Args:
+            name: The name of the object. By default, that is its class name.
+
+        Raises:
+            CommandError: A peer still has the object.
         """
         run(self._drop(name))
 
     def refresh(self) -> None:
-        """Wait until this peer's objects contain everything that was confirmed to any program before this call.
+        """Wait until local reads include every write acknowledged before this call.
 
-        Raises RequestTimeoutError or ClosedError.
+        Uses the ReadIndex protocol (Raft thesis, §6.4): one round trip to a quorum, and no disk write.
+
+        Raises:
+            RequestTimeoutError: The peer did not catch up with a leader within the timeout.
+            ReplicaFailedError: This peer's objects are unusable.
+            ClosedError: The peer is closed.
         """
         run(self._refresh())
 
     @contextlib.contextmanager
     def lock(self, name: str, *, ttl: float = 5.0) -> Iterator[Lease]:
-        """Wait for a lock that one program in the cluster can hold: ``with peer.lock("report") as lease:``.
+        """Acquire a distributed lock for the duration of a block: ``with peer.lock("report") as lease:``.
 
-        The lease is renewed in the background. If that fails for ``ttl`` seconds, for example because the network
-        is down, another program may get the lock. So call `Lease.check` before each step of a long task. Raises
-        LeaseLostError at the end of the block if the lock was lost.
+        This waits until the lock is free. The lease is renewed in the background. If renewal fails for ``ttl`` seconds,
+        for example during a network partition, another process may acquire the lock. The block is not interrupted, so
+        call `Lease.check` before each step of a long task.
+
+        Args:
+            name: The name of the lock.
+            ttl: The duration of the lease, in seconds.
+
+        Yields:
+            The lease, which carries a fencing token.
+
+        Raises:
+            LeaseLostError: The lease had expired by the end of the block.
         """
         lease, ended = run(self._acquire(name, ttl)), threading.Event()
 
@@ -427,28 +494,54 @@ class Peer(PeerBase):
             run(self._release(lease))
 
     def reading(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which no command runs, so that several reads fit together. Keep it short."""
+        """Return a context manager that pauses commands, so that several reads are consistent. Keep the block short."""
         self._node.check_process()
         return self._runner.reading()
 
     def changes(self, target: Replicated) -> Iterator[int]:
-        """Yield at once, and then after each change of an object, the index of its last command.
+        """Iterate over the changes of an object.
 
-        Changes that happen while the caller is busy are merged. A command counts as a change even if it has changed
-        nothing, so a loop that always calls one never rests. Raises ClosedError or ReplicaFailedError.
+        Changes that happen while the caller is busy are coalesced. Every command counts as a change, even if it
+        modifies nothing, so a loop that applies a command on each iteration never becomes idle.
+
+        Args:
+            target: One of this peer's objects.
+
+        Returns:
+            An iterator that yields the log index of the object's last command, once immediately and then after each
+            change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            `~zmqraft.errors.ReplicaFailedError` if its objects become unusable.
         """
         return iterate(self._changes(target).__anext__)
 
 
 class Observer(ObserverBase, Peer):
-    """Has the same objects and methods as a `Peer`, but no vote, and no data on disk. Use it in a ``with`` block.
+    """A non-voting, in-memory replica with the same interface as `Peer`.
 
-    Any number of programs can observe a cluster. They may come and go, and do not slow down its commands.
+    An observer reads locally and writes through the leader. Any number of observers can join and leave without a
+    membership change, and they do not affect commit latency::
+
+        counter = Counter()
+        with Observer(PEERS, counter, secret="demo") as observer:
+            observer.apply(counter.add, 5)
+            print(counter.total)
+
+    Args:
+        peers: The members, as a mapping from id to ``host:port``.
+        objects: The objects to replicate, as for `Peer`.
+        secret: The cluster secret. Required unless ``keys`` is given.
+        keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
+        wait: Whether `start` waits until the observer has caught up.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        ConfigurationError: An address, the key file or ``timeout`` is invalid.
+        TypeError: Neither ``secret`` nor ``keys`` is given.
     """
 
 
 def host(settings: Settings, objects: Iterable[Replicated], *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
-    """Return a node with objects that no program uses, and its peer. Start and close the node, not the peer.
+    """Return a node that only hosts ``objects``, and its peer. Start and close the node, not the peer.
 
     ``stopped`` and the exceptions are those of `build_peer`.
     """

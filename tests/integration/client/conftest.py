@@ -17,6 +17,6 @@ def clients(request: pytest.FixtureRequest) -> Clients:
 
 @pytest.fixture
 def scripted() -> Iterator[FakePeers]:
-    """Three scripted peers, of which "1" leads."""
+    """Three scripted peers, with "1" as the leader."""
     with fake_peers(3) as running:
         yield running

@@ -1,4 +1,4 @@
-"""What only the asyncio clients have: cancellation at any point, and an edge-triggered descriptor."""
+"""Behavior specific to the asyncio clients: cancellation at any point, and the edge-triggered ZMQ_FD."""
 
 from __future__ import annotations
 
@@ -27,16 +27,14 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
 
 
 def loop_driver() -> Any:
-    """Return what queues and limits need of a driver."""
+    """Return a minimal driver for queues and limits."""
     loop = asyncio.get_running_loop()
     return SimpleNamespace(new_signal=lambda: LoopSignal(loop), can_wait=lambda: True, now=loop.time)
 
 
 class TestUpdates:
-    def test_more_replies_than_a_turn_takes_are_taken_without_another_edge(
-        self, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """The descriptor signals only once for several replies, and no timeout of the session helps."""
+    def test_drains_replies_without_new_edge(self, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch) -> None:
+        """ZMQ_FD signals once for several replies. The long RPC timeout keeps retries from masking a missed one."""
         monkeypatch.setattr("zmqraft.client.io.driver._ITERATION_MESSAGES_MAX", 1)
 
         async def scenario() -> None:
@@ -48,14 +46,14 @@ class TestUpdates:
 
         run(scenario())
 
-    def test_replies_that_come_while_the_loop_is_busy_are_not_missed(self, scripted: FakePeers) -> None:
+    def test_replies_during_busy_loop_are_not_missed(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
                 await client.request_config()
                 for number in range(200):
                     future = await client.submit_update(b"%d" % number)
                     await asyncio.sleep(0)
-                    if number % 10 == 0:  # block the event loop, so that the reply is there when it continues
+                    if number % 10 == 0:  # block the event loop, until the peer has replied
                         while scripted["1"].count(b"=") <= number:
                             pass
                     await future
@@ -63,7 +61,7 @@ class TestUpdates:
         run(scenario())
 
     def test_random_cancellation(self, scripted: FakePeers, seed: int) -> None:
-        """Whatever is cancelled and when, the client keeps working, and repeated updates have one entry for each id."""
+        """The client survives cancellation at any point, and retried updates commit once per id."""
 
         async def scenario() -> None:
             random = Random(seed)
@@ -84,15 +82,15 @@ class TestUpdates:
         run(scenario())
 
 
-class TestManyUpdates:
-    def test_indexes_come_while_an_asynchronous_source_waits(self, scripted: FakePeers) -> None:
+class TestUpdateStreams:
+    def test_yields_indexes_while_async_source_waits(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            go_on = asyncio.Event()
+            resume = asyncio.Event()
 
             async def source() -> AsyncIterator[bytes]:
                 yield b"first"
                 yield b"second"
-                await go_on.wait()
+                await resume.wait()
                 yield b"third"
 
             async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
@@ -100,15 +98,15 @@ class TestManyUpdates:
                 assert [await indexes.__anext__(), await indexes.__anext__()] == [1, 2]
                 reading = asyncio.ensure_future(indexes.__anext__())
                 await asyncio.sleep(0)
-                reading.cancel()  # this cancels the read, not the item for which it waits
+                reading.cancel()  # cancels the read, but not the source
                 with pytest.raises(asyncio.CancelledError):
                     await reading
-                go_on.set()
+                resume.set()
                 assert [index async for index in indexes] == [3]
 
         run(scenario())
 
-    def test_closing_ends_the_wait_for_the_source(self, scripted: FakePeers) -> None:
+    def test_close_cancels_async_source(self, scripted: FakePeers) -> None:
         ended = []
 
         async def source() -> AsyncIterator[bytes]:
@@ -130,7 +128,7 @@ class TestManyUpdates:
 
         run(scenario())
 
-    def test_an_async_source_that_fails(self, scripted: FakePeers) -> None:
+    def test_async_source_error_propagates(self, scripted: FakePeers) -> None:
         async def source() -> AsyncIterator[bytes]:
             yield b"first"
             raise KeyError("broken")
@@ -145,7 +143,7 @@ class TestManyUpdates:
 
         run(scenario())
 
-    def test_a_read_that_is_cancelled_while_it_waits_for_room_loses_no_item(self, scripted: FakePeers) -> None:
+    def test_cancelled_capacity_wait_loses_no_item(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=1) as client:
                 scripted["1"].silent = True
@@ -164,7 +162,7 @@ class TestManyUpdates:
 
 
 class TestReading:
-    def test_a_read_that_is_cancelled_loses_nothing(self, scripted: FakePeers, seed: int) -> None:
+    def test_cancelled_read_loses_nothing(self, scripted: FakePeers, seed: int) -> None:
         scripted.fill(2000)
 
         async def scenario() -> None:
@@ -184,7 +182,7 @@ class TestReading:
 
         run(scenario())
 
-    def test_two_readers_at_a_time_are_refused(self, scripted: FakePeers) -> None:
+    def test_rejects_concurrent_readers(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
                 reading = asyncio.ensure_future(subscriber.get())
@@ -198,7 +196,7 @@ class TestReading:
 
 
 class TestClosing:
-    def test_a_client_that_is_not_closed_warns(self, scripted: FakePeers) -> None:
+    def test_unclosed_client_warns(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             client = ZmqRaftClient(scripted.urls, secret=SECRET)
             await client.request_config()
@@ -208,7 +206,7 @@ class TestClosing:
 
         run(scenario())
 
-    def test_a_client_that_outlives_its_loop_warns(self, scripted: FakePeers) -> None:
+    def test_client_outliving_loop_warns(self, scripted: FakePeers) -> None:
         async def make() -> ZmqRaftClient:
             client = ZmqRaftClient(scripted.urls, secret=SECRET)
             await client.request_config()
@@ -218,11 +216,11 @@ class TestClosing:
         with pytest.warns(ResourceWarning, match="was not closed"):
             del client
 
-    def test_a_client_needs_a_running_loop(self, scripted: FakePeers) -> None:
+    def test_client_requires_running_loop(self, scripted: FakePeers) -> None:
         with pytest.raises(RuntimeError):
             ZmqRaftClient(scripted.urls, secret=SECRET)
 
-    def test_an_internal_failure_ends_all_requests(self, scripted: FakePeers) -> None:
+    def test_internal_error_fails_all_requests(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET) as client:
                 await client.request_config()
@@ -237,8 +235,8 @@ class TestClosing:
         run(scenario())
 
 
-class TestTheLimit:
-    def test_updates_are_admitted_in_order(self) -> None:
+class TestInFlightLimit:
+    def test_admits_updates_in_order(self) -> None:
         async def scenario() -> None:
             limit = InFlightLimit(loop_driver(), 2, 100)
             order: list[int] = []
@@ -263,10 +261,10 @@ class TestTheLimit:
 
         run(scenario())
 
-    def test_an_update_that_is_cancelled_when_admitted_takes_no_room(self) -> None:
+    def test_cancellation_after_admission_releases_capacity(self) -> None:
         async def scenario() -> None:
             limit = InFlightLimit(loop_driver(), 1, 100)
-            # One that is larger than the limit is admitted when it is alone.
+            # An oversized update is admitted when nothing else is in flight.
             await limit.acquire(1000, math.inf)
             waiting = asyncio.ensure_future(limit.acquire(1, math.inf))
             await asyncio.sleep(0)
@@ -279,7 +277,7 @@ class TestTheLimit:
         run(scenario())
 
 
-def test_a_queue_returns_all_items_before_its_error() -> None:
+def test_queue_returns_items_before_error() -> None:
     async def scenario() -> None:
         queue: ItemQueue[int] = ItemQueue(loop_driver())
         reading = asyncio.ensure_future(queue.get())

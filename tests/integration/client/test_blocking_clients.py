@@ -1,4 +1,4 @@
-"""What only the blocking clients have: futures, threads and interrupts; and their options and sockets."""
+"""Behavior specific to the blocking clients (futures, threads, interrupts), plus options and `ZmqSocketBase`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from zmqraft.client.io.io_thread import IoThread, RequestFuture
 from zmqraft.client.session.requests import UpdateRequest
 from zmqraft.errors import ClosedError, ConfigurationError, LocalProtocolError
 
-#: A deadline that passes only if a test fails.
+#: A timeout that expires only if the test fails.
 LONG_S = 60.0
 
 
@@ -39,7 +39,7 @@ def dead_url() -> str:
 
 
 class TestFutures:
-    def test_cancelling(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
+    def test_cancel(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
         client.request_update(None, b"first")
         scripted["1"].script[b"="] = lambda arguments: []
         future = client.submit_update(b"data")
@@ -53,7 +53,7 @@ class TestFutures:
         assert client.request_update(None, b"next") == 2
         assert client._session.request_count == 0
 
-    def test_callbacks_may_submit_but_not_wait(self, client: ZmqRaftClient) -> None:
+    def test_callbacks_may_submit_but_not_block(self, client: ZmqRaftClient) -> None:
         outcomes: list[object] = []
         done = threading.Event()
 
@@ -75,24 +75,24 @@ class TestFutures:
         assert isinstance(second, Future)
         assert second.result(LONG_S) == 2
 
-    def test_a_chain_of_callbacks_is_not_held_up_by_the_limit(self, scripted: FakePeers) -> None:
+    def test_callbacks_bypass_in_flight_limit(self, scripted: FakePeers) -> None:
         indexes: list[int] = []
         done = threading.Event()
         with ZmqRaftClient(scripted.urls, secret=SECRET, in_flight_max=1, timeout=LONG_S) as client:
 
-            def go_on(future: Future[int]) -> None:
+            def resume(future: Future[int]) -> None:
                 indexes.append(future.result())
                 if len(indexes) < 50:
-                    client.submit_update(b"data").add_done_callback(go_on)
+                    client.submit_update(b"data").add_done_callback(resume)
                 else:
                     done.set()
 
-            client.submit_update(b"data").add_done_callback(go_on)
+            client.submit_update(b"data").add_done_callback(resume)
             assert done.wait(LONG_S)
         assert indexes == list(range(1, 51))
 
-    def test_those_that_are_cancelled_while_the_client_is_closed_end_as_well(self, scripted: FakePeers) -> None:
-        """The client can no longer be told, and has just heard that it has to send the updates one by one."""
+    def test_futures_cancelled_during_close_complete(self, scripted: FakePeers) -> None:
+        """The cancellations never reach the I/O thread, which then has to split the batch."""
         may_answer = threading.Event()
         scripted.is_zmqraft = True
         scripted["1"].script[b"="] = lambda _: []
@@ -103,11 +103,14 @@ class TestFutures:
         client._driver.call_if_open = lambda command: None  # type: ignore[method-assign]
         assert all(future.cancel() for future in futures)
         may_answer.set()
-        wait_for(lambda: {type(each) for each in [*client._session._table.values()]} <= {UpdateRequest}, "the answers")
+        wait_for(
+            lambda: {type(each) for each in [*client._session._requests.values()]} <= {UpdateRequest},
+            "the batch to be split",
+        )
         client.close()
         assert not wait(futures, LONG_S).not_done
 
-    def test_an_outcome_that_comes_after_a_cancellation_is_swallowed(self) -> None:
+    def test_ignores_outcome_after_cancellation(self) -> None:
         futures = [RequestFuture() for _ in range(2)]
         for future in futures:
             assert future.cancel()
@@ -115,7 +118,7 @@ class TestFutures:
         futures[1].set_exception(ClosedError("closed"))
         assert [future.cancelled() for future in futures] == [True, True]
 
-    def test_from_many_threads(self, client: ZmqRaftClient) -> None:
+    def test_concurrent_threads(self, client: ZmqRaftClient) -> None:
         indexes: list[int] = []
 
         def work() -> None:
@@ -131,7 +134,7 @@ class TestFutures:
 
 
 class TestClosing:
-    def test_a_client_that_is_not_closed_warns(self, scripted: FakePeers) -> None:
+    def test_unclosed_client_warns(self, scripted: FakePeers) -> None:
         clients = [ZmqRaftClient(scripted.urls, secret=SECRET)]
         thread = clients[0]._driver._thread
         with pytest.warns(ResourceWarning, match="ZmqRaftClient"):
@@ -139,7 +142,7 @@ class TestClosing:
         thread.join(LONG_S)
         assert not thread.is_alive()
 
-    def test_a_program_can_end_without_closing_its_client(self, tmp_path: Path) -> None:
+    def test_process_exits_with_unclosed_client(self, tmp_path: Path) -> None:
         code = """
             from zmqraft.client import ZmqRaftClient
             client = ZmqRaftClient("127.0.0.1:1")
@@ -149,7 +152,7 @@ class TestClosing:
         done = run_python(textwrap.dedent(code), tmp_path)
         assert (done.returncode, done.stdout) == (0, "end\n")
 
-    def test_an_interrupt_while_items_are_taken_closes_the_stream(self, client: ZmqRaftClient) -> None:
+    def test_interrupt_in_source_closes_stream(self, client: ZmqRaftClient) -> None:
         def source() -> Iterator[bytes]:
             yield from [b"data"] * 5
             raise KeyboardInterrupt
@@ -168,11 +171,11 @@ class TestOptions:
         [[], {}, "", "http://h:1", ["h:0"], [("1", "h:99999")], "tcp://*:8047", [{"id": "1", "url": "h"}], [b"h"]],
         ids=repr,
     )
-    def test_wrong_urls(self, urls: Any) -> None:
+    def test_rejects_invalid_urls(self, urls: Any) -> None:
         with pytest.raises(ConfigurationError):
             ZmqRaftClient(urls)
 
-    def test_urls_in_all_forms(self, scripted: FakePeers) -> None:
+    def test_accepts_all_url_forms(self, scripted: FakePeers) -> None:
         url = scripted["1"].url.removeprefix("tcp://")
         several: list[Urls] = [url, [url], [("a", url)], {"a": url}, iter([url]), url.replace("127.0.0.1", "localhost")]
         for urls in several:
@@ -191,12 +194,12 @@ class TestOptions:
             ("in_flight_max", [0, 1.5, True]),
         ],
     )
-    def test_wrong_values(self, name: str, values: list[Any]) -> None:
+    def test_rejects_invalid_options(self, name: str, values: list[Any]) -> None:
         for value in values:
             with pytest.raises(ConfigurationError, match=name):
                 ClientOptions(**{name: value})
 
-    def test_wrong_arguments(self, client: ZmqRaftClient) -> None:
+    def test_rejects_invalid_arguments(self, client: ZmqRaftClient) -> None:
         for in_flight in (0, 1.5, True, None):
             with pytest.raises(ConfigurationError, match="in_flight"):
                 client.request_updates([], cast(int, in_flight))
@@ -212,18 +215,18 @@ class TestOptions:
             pytest.raises(ConfigurationError, match="not a consumer"),
         ):
             subscriber.done(1)
-        with pytest.raises(ConfigurationError, match="one url, not 2"):
+        with pytest.raises(ConfigurationError, match="one URL, not 2"):
             ZmqRaftPeerClient(["a", "b"])
         with pytest.raises(ConfigurationError, match=r"socket option .*-7"):
             ZmqRaftClient("localhost", socket_options={zmq.SNDHWM: -7})
 
-    def test_an_object_can_be_shared_and_changed(self, scripted: FakePeers) -> None:
+    def test_keywords_override_shared_options(self, scripted: FakePeers) -> None:
         options = ClientOptions(secret=b"wrong", timeout=LONG_S)
         with ZmqRaftClient(scripted.urls, options, secret=SECRET) as client:
             assert client.request_config().is_leader
         assert options.secret == b"wrong"
 
-    def test_keywords_and_fields_are_the_same(self) -> None:
+    def test_keywords_match_fields(self) -> None:
         assert list(ClientKeywords.__annotations__) == [field.name for field in dataclasses.fields(ClientOptions)]
 
 
@@ -247,7 +250,7 @@ class InterruptedSocket:
         self._inner.close()
 
 
-def close_in_time(client: ZmqRaftClient) -> bool:
+def closes_in_time(client: ZmqRaftClient) -> bool:
     """Return whether `close` returns. It runs in a thread, so that a failing test does not hang."""
     closing = threading.Thread(target=client.close, daemon=True)
     closing.start()
@@ -255,35 +258,30 @@ def close_in_time(client: ZmqRaftClient) -> bool:
     return not closing.is_alive()
 
 
-def call_until_it_sleeps(thread: IoThread) -> NoReturn:
-    """Call until the thread has to be woken, which raises the interrupt.
-
-    A thread that is awake takes commands directly.
-    """
+def call_until_interrupted(thread: IoThread) -> NoReturn:
+    """Submit commands until one has to wake the thread, which raises the interrupt."""
     while True:
         thread.call(lambda _now: None)
 
 
 @pytest.mark.parametrize(("sent", "used"), [(False, True), (True, True), (False, False)])
-def test_a_client_can_be_used_and_closed_after_an_interrupt_in_the_middle_of_waking_its_thread(
-    sent: bool, used: bool
-) -> None:
+def test_client_survives_interrupt_during_wakeup(sent: bool, used: bool) -> None:
     with fake_peers(1) as peers:
         client = ZmqRaftClient(peers.urls, secret=SECRET, timeout=LONG_S)
         thread = client._driver
         interrupted = InterruptedSocket(thread._wake_out, sent)
         thread._wake_out = cast(socket.socket, interrupted)
         with pytest.raises(KeyboardInterrupt):
-            call_until_it_sleeps(thread)
+            call_until_interrupted(thread)
         if used:
             done = threading.Event()
             thread.call(lambda _now: done.set())
             assert done.wait(LONG_S)
-        assert close_in_time(client)
+        assert closes_in_time(client)
 
 
-#: A server that disappears again and again while a client reads from it.
-CONNECTIONS_THAT_END = """
+#: A server that repeatedly disconnects while the client is reading.
+DISCONNECT_SCRIPT = """
 import threading
 import time
 
@@ -314,12 +312,12 @@ print("survived")
 
 
 class TestSocketBase:
-    def test_a_connection_that_ends_within_a_message_does_not_end_the_process(self, tmp_path: Path) -> None:
+    def test_disconnect_within_message_does_not_abort(self, tmp_path: Path) -> None:
         """libzmq used to abort the process in nearly every run: "Assertion failed: !_more (src/fq.cpp:80)"."""
-        result = run_python(CONNECTIONS_THAT_END, tmp_path)
+        result = run_python(DISCONNECT_SCRIPT, tmp_path)
         assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
 
-    def test_nothing_is_taken_without_a_connection(self) -> None:
+    def test_send_fails_without_connection(self) -> None:
         with ZmqSocketBase(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
             one.advance(0.0)
             assert not one.try_send([b"message"])
@@ -329,6 +327,6 @@ class TestSocketBase:
             with pytest.raises(ClosedError):
                 use()
 
-    def test_a_wrong_url(self) -> None:
+    def test_rejects_invalid_url(self) -> None:
         with pytest.raises(ConfigurationError):
             ZmqSocketBase(zmq.DEALER, zmq.Context.instance(), "http://nonsense")

@@ -1,7 +1,4 @@
-"""The same tests for the blocking and the asyncio clients, against real peers in this process.
-
-`test_both_clients_and_processes.py` does the same while processes are killed, restarted and paused.
-"""
+"""The blocking and asyncio clients against real in-process peers. test_failover.py adds process faults."""
 
 from __future__ import annotations
 
@@ -13,20 +10,15 @@ import pytest
 import zmq
 
 from support.both_clients import Clients, until
-from support.fake_peers import fake_peers
+from support.fake_peers import fake_peers, numbers
 from support.local_cluster import SECRET, running_cluster, wait_for
 from zmqraft.client import ClientOptions, SnapshotChunk
 from zmqraft.constants import CAPABILITIES, READ_INDEX
-from zmqraft.errors import (
-    NotLeaderError,
-    NotSupportedError,
-    RequestTimeoutError,
-)
+from zmqraft.errors import NotLeaderError, NotSupportedError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 from zmqraft.server import ZmqRaft
 
 LONG_S = 60.0
-SHORT_S = 0.2
 
 
 @pytest.fixture(scope="module")
@@ -51,23 +43,19 @@ def follower_of(peers: list[ZmqRaft]) -> ZmqRaft:
     return next(peer for peer in peers if peer is not leader_of(peers))
 
 
-def numbers(count: int) -> list[bytes]:
-    return [b"%d" % number for number in range(count)]
-
-
 async def drain(items: Any, into: list[Any]) -> None:
     async for item in items:
         into.append(item)
 
 
-async def data_behind(client: Any, index: int) -> list[bytes]:
+async def data_after(client: Any, index: int) -> list[bytes]:
     async with client.request_entries(index) as entries:
         return [entry.data async for entry in entries if not isinstance(entry, SnapshotChunk) and entry.is_state]
 
 
 class TestUpdates:
     @pytest.mark.parametrize("sndhwm", [1, 1000])
-    def test_hundreds_in_flight_keep_their_order(self, clients: Clients, urls: list[str], sndhwm: int) -> None:
+    def test_pipelined_updates_keep_order(self, clients: Clients, urls: list[str], sndhwm: int) -> None:
         async def scenario() -> None:
             options = ClientOptions(secret=SECRET, timeout=LONG_S, socket_options={zmq.SNDHWM: sndhwm})
             async with clients.ZmqRaftClient(urls, options) as client:
@@ -75,11 +63,11 @@ class TestUpdates:
                 futures = [await client.submit_update(data) for data in numbers(300)]
                 indexes = [await future for future in futures]
                 assert indexes == list(range(before + 1, before + 301))
-                assert await data_behind(client, before) == numbers(300)
+                assert await data_after(client, before) == numbers(300)
 
         clients.run(scenario())
 
-    def test_as_a_plain_message(self, clients: Clients, urls: list[str]) -> None:
+    def test_raw_request_generates_request_id(self, clients: Clients, urls: list[str]) -> None:
         """Peers ignore an update without a request id."""
 
         async def scenario() -> None:
@@ -112,7 +100,7 @@ class TestReading:
 
         clients.run(scenario())
 
-    def test_a_subscriber(self, clients: Clients, urls: list[str]) -> None:
+    def test_subscriber(self, clients: Clients, urls: list[str]) -> None:
         async def scenario() -> None:
             async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
@@ -136,7 +124,7 @@ class TestReading:
 
         clients.run(scenario())
 
-    def test_what_one_peer_publishes(self, clients: Clients, peers: list[ZmqRaft]) -> None:
+    def test_peer_subscriber(self, clients: Clients, peers: list[ZmqRaft]) -> None:
         async def scenario() -> None:
             async with clients.ZmqRaftPeerSub(leader_of(peers).url, secret=SECRET, timeout=LONG_S) as subscriber:
                 _, last_applied, _ = await subscriber.get(LONG_S)
@@ -172,7 +160,7 @@ class TestSubscribers:
 
 
 class TestLinearizableReads:
-    def test_a_read_index(self, clients: Clients, peers: list[ZmqRaft], urls: list[str]) -> None:
+    def test_read_index(self, clients: Clients, peers: list[ZmqRaft], urls: list[str]) -> None:
         async def scenario() -> None:
             async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 index = await client.request_update(None, b"data")
@@ -200,7 +188,7 @@ class TestLinearizableReads:
 
         clients.run(scenario())
 
-    def test_a_peer_that_does_not_lead(self, clients: Clients, peers: list[ZmqRaft]) -> None:
+    def test_follower_raises_not_leader(self, clients: Clients, peers: list[ZmqRaft]) -> None:
         async def scenario() -> None:
             leader = leader_of(peers)
             async with clients.ZmqRaftPeerClient(follower_of(peers).url, secret=SECRET, timeout=LONG_S) as client:
@@ -213,15 +201,15 @@ class TestLinearizableReads:
 
         clients.run(scenario())
 
-    @pytest.mark.parametrize("answer", [None, Protocols.CAPABILITIES.encode_response(65536)])
-    def test_other_peers_cannot(self, clients: Clients, answer: list[bytes] | None) -> None:
-        """Peers of zmq-raft do not answer, and those of earlier versions do not say that they support it."""
+    @pytest.mark.parametrize("response", [None, Protocols.CAPABILITIES.encode_response(65536)])
+    def test_unsupported_peer_raises(self, clients: Clients, response: list[bytes] | None) -> None:
+        """zmq-raft peers ignore Capabilities, and older zmqraft peers do not advertise ReadIndex."""
 
         async def scenario() -> None:
             with fake_peers(3, secret=SECRET) as others:
                 others.leader = "2"
-                if answer is not None:
-                    others["2"].script[CAPABILITIES] = lambda _: [answer]
+                if response is not None:
+                    others["2"].script[CAPABILITIES] = lambda _: [response]
                 async with clients.ZmqRaftClient(others["1"].url, secret=SECRET, timeout=LONG_S) as client:
                     with pytest.raises(NotSupportedError):
                         await client.read_index()
@@ -232,7 +220,7 @@ class TestLinearizableReads:
 
         clients.run(scenario())
 
-    def test_a_peer_that_has_applied_less_is_asked_again(self, clients: Clients) -> None:
+    def test_retries_until_read_index_is_applied(self, clients: Clients) -> None:
         async def scenario() -> None:
             with fake_peers(1, secret=SECRET) as others:
                 others["1"].script[CAPABILITIES] = lambda _: [Protocols.CAPABILITIES.encode_response(65536, True)]

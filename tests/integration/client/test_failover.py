@@ -1,4 +1,4 @@
-"""The blocking and the asyncio client while the peers, which are processes, are killed and paused."""
+"""The blocking and asyncio clients against peer processes that are killed and paused."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
         yield running
 
 
-async def write(client: Any, name: bytes, written: dict[bytes, int], disturbed: asyncio.Event) -> None:
-    """Make updates, many at a time and each with its own id, until the disturbance is over, and then a last batch."""
+async def write(client: Any, name: bytes, written: dict[bytes, int], fault_over: asyncio.Event) -> None:
+    """Write batches of updates until the fault is over, and then one more batch."""
     for number in itertools.count():
-        last = disturbed.is_set()
+        last = fault_over.is_set()
         batch = [b"%s %d" % (name, number * IN_FLIGHT + position) for position in range(IN_FLIGHT)]
         futures = [await client.submit_update(data, request_id=new_request_id()) for data in batch]
         for data, future in zip(batch, futures, strict=True):
@@ -41,7 +41,7 @@ async def write(client: Any, name: bytes, written: dict[bytes, int], disturbed: 
 
 
 async def follow(subscriber: Any) -> list[bytes]:
-    """Return the data of the entries that clients wrote, in the order of the log, up to the last one."""
+    """Return the payloads of all state entries before END, in log order."""
     received: list[bytes] = []
     previous = subscriber.last_index
     while not received or received[-1] != END:
@@ -66,7 +66,7 @@ async def kill_and_restart(client: Any, cluster: ProcessCluster) -> None:
 
 
 async def pause_and_resume(client: Any, cluster: ProcessCluster) -> None:
-    """Pause the leader until there is another one, then let it continue while it still believes that it leads."""
+    """Pause the leader until another one is elected, then resume it as a stale leader."""
     paused = await leader_id(client)
     cluster.running[paused].send_signal(signal.SIGSTOP)
     try:
@@ -76,16 +76,16 @@ async def pause_and_resume(client: Any, cluster: ProcessCluster) -> None:
         cluster.running[paused].send_signal(signal.SIGCONT)
 
 
-@pytest.mark.parametrize("disturb", [kill_and_restart, pause_and_resume])
-def test_no_update_is_lost_or_doubled_and_subscribers_see_them_all(
-    clients: Clients, cluster: ProcessCluster, disturb: Any
+@pytest.mark.parametrize("inject_fault", [kill_and_restart, pause_and_resume])
+def test_updates_are_delivered_exactly_once_across_failover(
+    clients: Clients, cluster: ProcessCluster, inject_fault: Any
 ) -> None:
-    """Two clients write and others follow while the leader is lost."""
+    """Two clients write and several subscribers read while the leader fails."""
     urls = cluster.endpoints
 
     async def scenario() -> None:
         written: dict[bytes, int] = {}
-        disturbed = asyncio.Event()
+        fault_over = asyncio.Event()
         async with (
             clients.ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
             clients.ZmqRaftClient(urls[::-1], secret=SECRET, timeout=WAIT_TIMEOUT_S) as other,
@@ -98,18 +98,18 @@ def test_no_update_is_lost_or_doubled_and_subscribers_see_them_all(
             ]
             following = asyncio.gather(*map(follow, subscribers))
             writing = asyncio.gather(
-                *(write(each, name, written, disturbed) for each, name in ((client, b"a"), (other, b"b")))
+                *(write(each, name, written, fault_over) for each, name in ((client, b"a"), (other, b"b")))
             )
             while any(subscriber.last_index == before for subscriber in subscribers):
                 await asyncio.sleep(0.01)
-            await disturb(other, cluster)
-            disturbed.set()
+            await inject_fault(other, cluster)
+            fault_over.set()
             await writing
             await client.request_update(None, END)
             received = await following
             for each in (client, *subscribers):
                 searches = each.counters.searches + each.counters.leaders
-                assert searches > 1, "it went on as if nothing had happened"
+                assert searches > 1, "the client did not notice the failover"
             async with client.request_entries(before) as entries:
                 log = {entry.index: entry.data async for entry in entries if entry.is_state and entry.data != END}
         assert {index: data for data, index in written.items()} == log

@@ -1,4 +1,4 @@
-"""The same tests for the blocking and the asyncio clients, over real sockets, against scripted peers."""
+"""The blocking and asyncio clients against scripted peers, over real sockets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import zmq
 
 from support.both_clients import Clients, until
 from support.command import free_ports
-from support.fake_peers import SECRET, FakePeers, Frames, fake_peers
+from support.fake_peers import SECRET, FakePeers, Frames, fake_peers, numbers
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
 from zmqraft.constants import ABSENT
 from zmqraft.errors import (
@@ -25,36 +25,34 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import LogEntry, Protocols, new_request_id
 
-#: A deadline that passes only if a test fails.
+#: A timeout that expires only if the test fails.
 LONG_S = 60.0
-#: A deadline that is meant to pass.
+#: A timeout that is expected to expire.
 SHORT_S = 0.1
 
 Scenario = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-def numbers(count: int) -> list[bytes]:
-    return [b"%d" % number for number in range(count)]
-
-
-async def nothing_left(client: Any) -> None:
-    """Wait until there is no request left, and none counts towards the limit."""
+async def assert_drained(client: Any) -> None:
+    """Wait until no request is pending and all in-flight capacity is released."""
     await until(lambda: (client._session.request_count, client._limit.count, client._limit.size) == (0, 0, 0))
 
 
-def with_client(clients: Clients, peers: FakePeers, scenario: Scenario, **options: Any) -> None:
-    """Run a scenario with a client of the cluster."""
+def with_client(
+    clients: Clients, peers: FakePeers, scenario: Scenario, kind: str = "ZmqRaftClient", **options: Any
+) -> None:
+    """Run a scenario with a cluster client or subscriber."""
 
     async def run() -> None:
-        async with clients.ZmqRaftClient(peers.urls, secret=SECRET, **{"timeout": LONG_S, **options}) as client:
+        async with getattr(clients, kind)(peers.urls, secret=SECRET, **{"timeout": LONG_S, **options}) as client:
             await scenario(client)
 
     clients.run(run())
 
 
-class TestLeaders:
-    def test_a_change_with_updates_in_flight(self, clients: Clients, scripted: FakePeers) -> None:
-        def answer(_: Frames) -> list[Frames]:
+class TestFailover:
+    def test_failover_with_updates_in_flight(self, clients: Clients, scripted: FakePeers) -> None:
+        def respond(_: Frames) -> list[Frames]:
             if scripted["1"].count(b"=") <= 300:
                 return []
             scripted.leader = "2"
@@ -66,10 +64,10 @@ class TestLeaders:
             assert client.leader_url == scripted["2"].url
             assert [entry.data for entry in scripted.log] == numbers(2000)
 
-        scripted["1"].script[b"="] = answer
+        scripted["1"].script[b"="] = respond
         with_client(clients, scripted, scenario, rpc_timeout=60)
 
-    def test_a_restart_of_the_only_peer(self, clients: Clients) -> None:
+    def test_single_peer_restart(self, clients: Clients) -> None:
         async def scenario(client: Any) -> None:
             assert await client.request_update(None, b"before") == 1
             await asyncio.to_thread(peers["1"].stop)
@@ -80,7 +78,7 @@ class TestLeaders:
         with fake_peers(1) as peers:
             with_client(clients, peers, scenario)
 
-    def test_dead_and_silent_peers_are_passed_over(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_skips_dead_and_unresponsive_peers(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             urls = [f"tcp://127.0.0.1:{free_ports(1)[0]}", scripted["2"].url, scripted["3"].url]
             async with clients.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=0.1, timeout=LONG_S) as client:
@@ -90,7 +88,7 @@ class TestLeaders:
         scripted["2"].silent = True
         clients.run(scenario())
 
-    def test_a_cluster_that_starts_later(self, clients: Clients) -> None:
+    def test_cluster_starts_after_client(self, clients: Clients) -> None:
         async def scenario() -> None:
             async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, rpc_timeout=0.05) as subscriber:
                 update = await subscriber.submit_update(b"data")
@@ -103,13 +101,13 @@ class TestLeaders:
 
         with fake_peers(1) as peers:
             peers["1"].stop()
-            clients.run(scenario(), count_descriptors=False)  # the peer opens some, too
+            clients.run(scenario(), count_descriptors=False)  # the peer opens descriptors too
 
 
-class TestManyInOneMessage:
-    """A leader of ours takes many updates in one message. docs/protocol.md, "Many updates in one message"."""
+class TestBatching:
+    """The Updates extension; see docs/protocol.md, "Many updates in one message"."""
 
-    def test_updates_that_come_together_are_sent_together(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_concurrent_updates_are_batched(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             await client.request_config()
             async with client.request_updates(numbers(2000), 400) as indexes:
@@ -118,12 +116,12 @@ class TestManyInOneMessage:
             assert scripted["1"].count(b"zmqraft.updates") > 5 * scripted["1"].count(b"=")
             futures = [await client.submit_update(data) for data in numbers(100)]
             assert [await future for future in futures] == list(range(2001, 2101))
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = True
         with_client(clients, scripted, scenario)
 
-    def test_each_is_sent_by_itself_if_the_leader_knows_some(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_batch_with_known_ids_is_split(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             ids = [new_request_id() for _ in range(20)]
             first = [scripted.commit(b"known", each) for each in ids[::5]]
@@ -135,13 +133,13 @@ class TestManyInOneMessage:
             async with client.request_updates(((each, b"data") for each in reversed(ids)), 160) as stream:
                 assert [index async for index in stream] == indexes[-2::-1]
             assert len(scripted.log) == 20
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = True
         with_client(clients, scripted, scenario)
 
-    def test_one_that_is_refused_fails_alone(self, clients: Clients, scripted: FakePeers) -> None:
-        def answer(arguments: Frames) -> list[Frames]:
+    def test_rejected_update_fails_alone(self, clients: Clients, scripted: FakePeers) -> None:
+        def respond(arguments: Frames) -> list[Frames]:
             if arguments == [b"7"]:
                 return [Protocols.REQUEST_UPDATE.encode_response(False)]
             return [Protocols.REQUEST_UPDATE.encode_response(True, scripted.commit(arguments[0]))]
@@ -154,14 +152,14 @@ class TestManyInOneMessage:
             assert [await stream.__anext__() for _ in range(7)] == list(range(10, 17))
             with pytest.raises(RequestExpiredError):
                 await stream.__anext__()
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = True
-        scripted["1"].script[b"="] = answer
+        scripted["1"].script[b"="] = respond
         scripted["1"].script[b"zmqraft.updates"] = lambda _: [Protocols.UPDATES.encode_response(False)]
         with_client(clients, scripted, scenario)
 
-    def test_a_cancelled_update_is_not_sent_to_the_next_leader(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_cancelled_update_is_not_sent_to_next_leader(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             await client.request_config()
             futures = [await client.submit_update(data) for data in numbers(10)]
@@ -172,14 +170,14 @@ class TestManyInOneMessage:
             scripted.leader = "2"
             assert [await future for future in futures if not future.cancelled()] == list(range(1, 10))
             assert [entry.data for entry in scripted.log] == [b"%d" % each for each in range(10) if each != 3]
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = True
         for message_type in (b"=", b"zmqraft.updates"):
             scripted["1"].script[message_type] = lambda _: []
         with_client(clients, scripted, scenario)
 
-    def test_an_update_that_is_cancelled_at_once_is_not_sent(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_immediately_cancelled_update_is_not_sent(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             futures = [await client.submit_update(data) for data in numbers(10)]
             futures[3].cancel()
@@ -191,12 +189,12 @@ class TestManyInOneMessage:
             futures = [await client.submit_update(data) for data in numbers(10)]
             for future in futures:
                 future.cancel()
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
-    def test_each_has_its_own_deadline(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_batched_updates_have_independent_timeouts(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             ids = [new_request_id() for _ in range(4)]
             futures = [
@@ -208,14 +206,14 @@ class TestManyInOneMessage:
                     await future
             scripted["1"].silent = False
             assert [await future for future in futures[2:]] == [1, 2]
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.is_zmqraft = scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
 
 class TestLimits:
-    def test_each_request_has_a_deadline(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_every_request_type_times_out(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             requests: list[Callable[[], Any]] = [
                 client.request_config,
@@ -231,13 +229,13 @@ class TestLimits:
             for request in requests:
                 with pytest.raises(TimeoutError):
                     await request()
-            await nothing_left(client)
+            await assert_drained(client)
 
         for peer in scripted.peers.values():
             peer.silent = True
         with_client(clients, scripted, scenario, timeout=SHORT_S)
 
-    def test_an_update_waits_for_room(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_update_waits_for_capacity(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             futures = [await client.submit_update(data) for data in numbers(10)]
             with pytest.raises(RequestTimeoutError, match=r"not sent: 10 updates"):
@@ -250,7 +248,7 @@ class TestLimits:
         scripted["1"].silent = True
         with_client(clients, scripted, scenario, in_flight_max=10)
 
-    def test_closing_ends_the_wait_for_room(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_close_wakes_capacity_waiters(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             first = await client.submit_update(b"first")
             waiting = asyncio.ensure_future(client.submit_update(b"second"))
@@ -263,7 +261,7 @@ class TestLimits:
         scripted["1"].silent = True
         with_client(clients, scripted, scenario, in_flight_max=1)
 
-    def test_there_is_room_again_however_an_update_ends(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_every_outcome_releases_capacity(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             for _ in range(5):
                 await client.request_update(None, b"data")
@@ -278,13 +276,13 @@ class TestLimits:
             for _ in range(3):
                 with pytest.raises(RequestExpiredError):
                     await client.request_update(None, b"data")
-            await nothing_left(client)
+            await assert_drained(client)
 
         with_client(clients, scripted, scenario, in_flight_max=2)
 
 
-class TestManyUpdates:
-    def test_all_kinds_of_items(self, clients: Clients, scripted: FakePeers) -> None:
+class TestUpdateStreams:
+    def test_accepts_all_item_types(self, clients: Clients, scripted: FakePeers) -> None:
         first, second = new_request_id(), new_request_id()
         items = [b"a", bytearray(b"b"), memoryview(b"c"), (first, b"d"), (None, b"e"), (second, b"f"), (first, b"d")]
 
@@ -292,11 +290,11 @@ class TestManyUpdates:
             assert [index async for index in client.request_updates(items)] == [1, 2, 3, 4, 5, 6, 4]
             assert [index async for index in client.request_updates([])] == []
             assert (scripted.index_by_id[first], scripted.index_by_id[second]) == (4, 6)
-            await nothing_left(client)
+            await assert_drained(client)
 
         with_client(clients, scripted, scenario)
 
-    def test_two_streams_at_a_time(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_concurrent_streams(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             streams = [client.request_updates(numbers(100), 10) for _ in range(2)]
             pairs = [[await stream.__anext__() for stream in streams] for _ in range(100)]
@@ -305,7 +303,7 @@ class TestManyUpdates:
 
         with_client(clients, scripted, scenario, in_flight_max=25)
 
-    def test_no_more_items_are_taken_than_needed(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_source_is_consumed_lazily(self, clients: Clients, scripted: FakePeers) -> None:
         taken: list[int] = []
 
         def source() -> Iterator[bytes]:
@@ -320,9 +318,9 @@ class TestManyUpdates:
             first_count = len(taken)
             assert 100 < first_count <= 115
             scripted["1"].script[b"="] = lambda _: []
-            del stream  # this ends it
+            del stream  # the finalizer closes it
             gc.collect()
-            await nothing_left(client)
+            await assert_drained(client)
 
             stream = client.request_updates(source(), 8)
             waiting = asyncio.ensure_future(stream.__anext__())
@@ -331,11 +329,11 @@ class TestManyUpdates:
             with pytest.raises(ClosedError, match="the stream is closed"):
                 await waiting
             assert len(taken) == first_count + 8
-            await nothing_left(client)
+            await assert_drained(client)
 
         with_client(clients, scripted, scenario)
 
-    def test_the_client_is_closed(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_client_close_ends_stream(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             stream = client.request_updates(numbers(100), 10)
             waiting = asyncio.ensure_future(stream.__anext__())
@@ -351,7 +349,7 @@ class TestManyUpdates:
         with_client(clients, scripted, scenario)
 
     @pytest.mark.parametrize("item", [b"", "text", None, (None, b"a", b"b"), (b"short", b"a"), bytes(11 * 1024 * 1024)])
-    def test_a_wrong_item(self, clients: Clients, scripted: FakePeers, item: Any) -> None:
+    def test_invalid_item_ends_stream(self, clients: Clients, scripted: FakePeers, item: Any) -> None:
         async def scenario(client: Any) -> None:
             source = iter([b"a", b"b", item, b"c"])
             stream = client.request_updates(source)
@@ -360,7 +358,7 @@ class TestManyUpdates:
                 await stream.__anext__()
             assert [index async for index in stream] == []
             assert list(source) == [b"c"]
-            await nothing_left(client)
+            await assert_drained(client)
 
         with_client(clients, scripted, scenario)
 
@@ -389,7 +387,7 @@ class TestOtherRequests:
 
         with_client(clients, scripted, scenario)
 
-    def test_any_message(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_custom_and_raw_messages(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             scripted["1"].script[b"kv"] = lambda arguments: [[b"answer", *arguments]]
             assert await client.request_message(b"kv", b"get", b"key") == [b"answer", b"get", b"key"]
@@ -402,19 +400,19 @@ class TestOtherRequests:
 
         with_client(clients, scripted, scenario)
 
-    def test_the_protocol_socket(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_protocol_socket(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with clients.ZmqProtocolSocket(scripted["2"].url, secret="secret", timeout=LONG_S) as one:
                 assert (await one.request(Protocols.REQUEST_CONFIG))[:2] == (False, "1")
 
         clients.run(scenario())
 
-    def test_a_context_that_is_terminated(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_context_termination_fails_requests(self, clients: Clients, scripted: FakePeers) -> None:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
         async def scenario(client: Any) -> None:
             await client.request_config()
-            waiting = asyncio.ensure_future(client.request_message(b"nobody answers"))
+            waiting = asyncio.ensure_future(client.request_message(b"unhandled"))
             await until(lambda: client._session.request_count)
             await asyncio.to_thread(context.term)
             for request in (waiting, client.request_config()):
@@ -425,7 +423,7 @@ class TestOtherRequests:
 
 
 class TestEntries:
-    def test_a_snapshot_first(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_snapshot_precedes_entries(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             async with client.request_entries(3) as entries:
                 items = [item async for item in entries]
@@ -444,7 +442,7 @@ class TestEntries:
         scripted.first_index, scripted.snapshot = 11, bytes(range(256)) * 20
         with_client(clients, scripted, scenario)
 
-    def test_another_leader_in_the_middle(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_failover_during_stream(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             async with client.request_entries() as entries:
                 read = [await entries.__anext__() for _ in range(150)]
@@ -455,21 +453,21 @@ class TestEntries:
         scripted.fill(3000)
         with_client(clients, scripted, scenario)
 
-    def test_a_slow_reader_holds_up_the_peer(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_slow_reader_applies_backpressure(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             async with client.request_entries() as entries:
                 first = await entries.__anext__()
-                asked = scripted["1"].count(b"<")
+                request_count = scripted["1"].count(b"<")
                 for _ in range(10):
                     await client.request_config()
-                assert scripted["1"].count(b"<") <= asked + 1
+                assert scripted["1"].count(b"<") <= request_count + 1
                 assert [first, *[entry async for entry in entries]] == scripted.log
 
         scripted.entries_per_reply = 1
         scripted.fill(100)
         with_client(clients, scripted, scenario)
 
-    def test_closing_stops_the_peer_and_a_reader_that_waits(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_close_stops_peer_and_wakes_reader(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             entries = client.request_entries()
             reading = asyncio.ensure_future(entries.__anext__())
@@ -481,18 +479,18 @@ class TestEntries:
                     await read
             await until(lambda: scripted["1"].count(b"<") == 2)
             assert scripted["1"].received[-1] == (b"<", [b"\x00", b"\x00"])
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted["1"].script[b"<"] = lambda _: []
         with_client(clients, scripted, scenario)
 
-    def test_a_stream_that_is_dropped_is_stopped(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_garbage_collected_stream_is_stopped(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             entries = client.request_entries()
             await entries.__anext__()
             del entries
             gc.collect()
-            await nothing_left(client)
+            await assert_drained(client)
 
         scripted.entries_per_reply = 1
         scripted.fill(100)
@@ -500,14 +498,7 @@ class TestEntries:
 
 
 class TestSubscribers:
-    def follow(self, clients: Clients, peers: FakePeers, scenario: Scenario, **options: Any) -> None:
-        async def run() -> None:
-            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, timeout=LONG_S, **options) as subscriber:
-                await scenario(subscriber)
-
-        clients.run(run())
-
-    def test_missing_entries_are_fetched(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_fetches_missing_entries(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
             assert [await subscriber.get(LONG_S) for _ in range(100)] == scripted.log
             for number in range(600):
@@ -515,9 +506,9 @@ class TestSubscribers:
             assert [await subscriber.get(LONG_S) for _ in range(600)] == scripted.log[100:]
 
         scripted.fill(100)
-        self.follow(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber")
 
-    def test_other_leaders(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_follows_leader_changes(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
             for leader in ("2", "3", "1"):
                 scripted.commit(b"before")
@@ -530,9 +521,9 @@ class TestSubscribers:
                 for peer in scripted.peers.values():
                     peer.start()
 
-        self.follow(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber")
 
-    def test_messages_of_another_cluster_are_dropped(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_drops_messages_from_other_cluster(self, clients: Clients, scripted: FakePeers) -> None:
         """SUB sockets match prefixes, so messages with a longer secret get through."""
 
         async def scenario(subscriber: Any) -> None:
@@ -546,9 +537,9 @@ class TestSubscribers:
             scripted.commit(b"right")
             assert await subscriber.get(LONG_S) == scripted.log[1]
 
-        self.follow(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber")
 
-    def test_a_slow_consumer_misses_nothing_and_delays_nobody(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_slow_consumer_loses_nothing_and_blocks_no_updates(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
             first = await subscriber.request_update(None, b"first")
             for data in numbers(2000):
@@ -557,9 +548,9 @@ class TestSubscribers:
             assert subscriber._feed._unconsumed_size < 40_000
             assert [await subscriber.get(LONG_S) for _ in range(2002)] == scripted.log
 
-        self.follow(clients, scripted, scenario, buffer_size_max=20_000)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", buffer_size_max=20_000)
 
-    def test_a_slow_consumer_of_one_peer_pauses_the_socket(self, clients: Clients, scripted: FakePeers) -> None:
+    def test_slow_peer_subscriber_pauses_socket(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             url = scripted["1"].url
             async with clients.ZmqRaftPeerSub(url, secret=SECRET, buffer_size_max=5000) as subscriber:
@@ -573,7 +564,7 @@ class TestSubscribers:
         clients.run(scenario())
 
     @pytest.mark.parametrize("kind", ["ZmqRaftSubscriber", "ZmqRaftPeerSub"])
-    def test_closing_ends_the_iteration(self, clients: Clients, scripted: FakePeers, kind: str) -> None:
+    def test_close_ends_iteration(self, clients: Clients, scripted: FakePeers, kind: str) -> None:
         async def scenario() -> None:
             subscriber = getattr(clients, kind)(scripted["2"].url, secret=SECRET)
 

@@ -134,7 +134,7 @@ sys.stdin.read()
         programs.python("first", "program.py").wait(WAIT_TIMEOUT_S)
         programs.wait_for_lines("first", "left")
         errors = programs.lines("first")[:3]
-        assert [error.split("; ")[1] for error in errors] == ["create one in this process, too False"] * 3
+        assert [error.split("; ")[1] for error in errors] == ["create a new one after forking False"] * 3
         store = KeyValue()
         with Peer("a", {"a": programs.peers["a"]}, store, data_dir=tmp_path / "data", secret="demo"):
             assert store.items() == {"color": "red", "size": 5}
@@ -258,7 +258,7 @@ def test_a_clock_that_is_30_days_ahead(cluster: AbusedCluster) -> None:
     """The leader refuses what this program writes, so the program cannot start. Its log says why."""
     cluster.program.kill("a")
     cluster.program.run("a", clock_ahead_s=30 * 86400)
-    wait_for(lambda: "the clock of this machine or that of the leader is wrong" in cluster.log(), "the reason")
+    wait_for(lambda: "the clock of this host or of the leader is wrong" in cluster.log(), "the reason")
     cluster.program.kill("a")
     cluster.program.run("a")
     cluster.check_equal()

@@ -197,7 +197,7 @@ def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
 def test_entries_stay_until_a_consumer_has_read_them(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(subscription, "_TELL_INTERVAL", 0.1)
+    monkeypatch.setattr(subscription, "_REPORT_INTERVAL_S", 0.1)
     with peer_with(settings, Lines()) as peer, client_of(peer) as client:
         with subscriber_of(peer):
             wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
@@ -231,7 +231,7 @@ def test_a_consumer_that_is_too_far_behind_learns_what_it_has_missed(settings: S
         last = peer.compact().result(60.0)
         assert peer.engine.log.first_index == last + 1
         with subscriber_of(peer) as subscriber:
-            with pytest.raises(CompactedError, match=f"the entries 1 to {last} were deleted before the consumer 'bil"):
+            with pytest.raises(CompactedError, match=f"entries 1 to {last} were compacted before consumer 'billing'"):
                 subscriber.get(60.0)
             with pytest.raises(CompactedError) as caught:
                 subscriber.get(60.0)

@@ -1,10 +1,10 @@
-"""The client's side of docs/protocol.md, "RequestEntries", in virtual time."""
+"""The client side of RequestEntries (docs/protocol.md), in virtual time."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, entry_frames
+from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, entry_frames, ready
 from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.constants import REQUEST_ENTRIES
 from zmqraft.errors import NotLeaderError, OutOfOrderError, RequestTimeoutError
@@ -16,7 +16,7 @@ LAST, MORE, SNAPSHOT = 1, 2, 3
 
 
 class Reader:
-    """A stream in a session. Its consumer takes items when the test says so."""
+    """An entry stream whose items the test consumes explicitly."""
 
     def __init__(
         self, driver: Driver, previous_index: int = 0, count: int | None = None, offset: int | None = None
@@ -68,26 +68,22 @@ def arguments(message: Sent) -> tuple[int, int | None, int | None]:
     return previous, count, offset
 
 
-def ready() -> Driver:
-    driver = Driver.following()
-    driver.update()
-    driver.find_leader("1")
-    driver.committed(driver.read_one(b"="), 1)
-    return driver
+def open_stream(previous: int = 0, count: int | None = None, offset: int | None = None) -> tuple[Driver, Reader, Sent]:
+    """Start a stream at the leader. Return the driver, the reader and the RequestEntries message."""
+    driver = ready()
+    reader = Reader(driver, previous, count, offset)
+    return driver, reader, driver.read_one(b"<")
 
 
 class TestEntries:
-    def test_nothing_to_read(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 700)
-        driver.reply(driver.read_one(b"<"), Protocols.REQUEST_ENTRIES, LAST, None, 7)
+    def test_empty_stream(self) -> None:
+        driver, reader, message = open_stream(700)
+        driver.reply(message, Protocols.REQUEST_ENTRIES, LAST, None, 7)
         assert reader.sink.result is None
         assert reader.sink.items == []
 
-    def test_each_reply_is_acknowledged_when_it_was_consumed(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_acknowledges_replies_when_consumed(self) -> None:
+        driver, reader, message = open_stream()
         for n in range(5):
             reader.entries(message, MORE, 10 * n + 1, 10 * n + 10)
         assert driver.read() == []
@@ -101,10 +97,8 @@ class TestEntries:
         reader.take(4)
         assert driver.read() == []
 
-    def test_the_count_decreases_with_each_acknowledgement(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 0, 25)
-        message = driver.read_one(b"<")
+    def test_count_decreases_with_each_acknowledgement(self) -> None:
+        driver, reader, message = open_stream(0, 25)
         assert arguments(message) == (0, 25, None)
         reader.entries(message, MORE, 1, 10)
         reader.entries(message, MORE, 11, 20)
@@ -113,20 +107,16 @@ class TestEntries:
         reader.entries(message, LAST, 21, 25)
         assert reader.sink.result is None
 
-    def test_more_than_was_asked_for_is_cut_off_and_the_peer_stopped(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 0, 5)
-        message = driver.read_one(b"<")
+    def test_truncates_excess_entries_and_stops_peer(self) -> None:
+        driver, reader, message = open_stream(0, 5)
         reader.entries(message, MORE, 1, 10)
         assert reader.indexes == [1, 2, 3, 4, 5]
         assert reader.sink.result is None
         stop = driver.read_one(b"<")
         assert (stop.id, arguments(stop)) == (message.id, (5, 0, None))
 
-    def test_cancelling_stops_the_peer(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_cancel_stops_peer(self) -> None:
+        driver, reader, message = open_stream()
         reader.entries(message, MORE, 1, 10)
         assert driver.session.cancel(reader.request)
         stop = driver.read_one(b"<")
@@ -138,7 +128,7 @@ class TestEntries:
         assert reader.sink.pending
         assert driver.session.counters.unknown_replies == 1
 
-    def test_the_deadline_is_that_of_the_whole_stream(self) -> None:
+    def test_deadline_covers_whole_stream(self) -> None:
         driver = ready()
         reader = Reader(driver)
         driver.session.cancel(reader.request)
@@ -149,20 +139,16 @@ class TestEntries:
 
 
 class TestOrder:
-    def test_a_gap_is_an_error(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_gap_raises(self) -> None:
+        driver, reader, message = open_stream()
         reader.entries(message, MORE, 1, 5)
         reader.entries(message, MORE, 7, 9)
         assert isinstance(reader.sink.result, OutOfOrderError)
         assert reader.indexes == [1, 2, 3, 4, 5]
         assert arguments(driver.read_one(b"<")) == (5, 0, None)
 
-    def test_repeated_entries_are_cut_off(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_trims_overlapping_entries(self) -> None:
+        _, reader, message = open_stream()
         reader.entries(message, MORE, 1, 5)
         reader.entries(message, MORE, 4, 8)
         reader.entries(message, LAST, 2, 9)
@@ -170,11 +156,9 @@ class TestOrder:
         assert reader.sink.result is None
 
     @pytest.mark.parametrize("taken", [True, False])
-    def test_a_reply_that_came_before_is_dropped_and_the_stream_begun_anew(self, taken: bool) -> None:
-        """If the client acknowledged it, the peer would send everything again, and so on forever."""
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_duplicate_reply_restarts_stream(self, taken: bool) -> None:
+        """Acknowledging the duplicate would make the peer resend everything, in an endless loop."""
+        driver, reader, message = open_stream()
         reader.entries(message, MORE, 1, 5)
         if taken:
             reader.take()
@@ -215,12 +199,10 @@ class TestOrder:
         ],
         ids=repr,
     )
-    def test_malformed_replies_are_dropped_and_counted(
+    def test_drops_and_counts_malformed_replies(
         self, status: int, value: object, last_index: int | None, frames: list[bytes]
     ) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+        driver, reader, message = open_stream()
         values = [status, value, last_index, frames] if last_index is not None else [status, value]
         driver.reply(message, Protocols.REQUEST_ENTRIES, *values)
         assert driver.session.counters.malformed_replies == 1
@@ -233,9 +215,7 @@ class TestOrder:
 
 class TestSnapshot:
     def test_chunks_then_entries(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 50, 7)
-        message = driver.read_one(b"<")
+        driver, reader, message = open_stream(50, 7)
         reader.chunk(message, 0, b"0123")
         reader.chunk(message, 4, b"4567")
         reader.take(2)
@@ -248,57 +228,45 @@ class TestSnapshot:
         assert reader.indexes == [-100, *range(101, 108)]
         assert reader.sink.result is None
 
-    def test_an_empty_snapshot(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        reader.chunk(driver.read_one(b"<"), 0, b"", size=0)
+    def test_empty_snapshot(self) -> None:
+        driver, reader, message = open_stream()
+        reader.chunk(message, 0, b"", size=0)
         reader.take()
         assert arguments(driver.read_one(b"<")) == (100, None, None)
 
-    def test_from_an_offset_beyond_the_end(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 0, None, 99)
-        message = driver.read_one(b"<")
+    def test_offset_beyond_end(self) -> None:
+        driver, reader, message = open_stream(0, None, 99)
         reader.chunk(message, 10, b"")
         reader.take()
         assert arguments(driver.read_one(b"<")) == (100, None, None)
 
-    def test_an_offset_where_no_snapshot_is_needed(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 0, None, 6)
-        message = driver.read_one(b"<")
+    def test_ignores_offset_without_snapshot(self) -> None:
+        driver, reader, message = open_stream(0, None, 6)
         reader.entries(message, MORE, 1, 3)
         reader.take()
         assert arguments(driver.read_one(b"<")) == (3, None, None)
 
     @pytest.mark.parametrize("offset", [2, 5, 8])
-    def test_a_gap_or_another_start_is_an_error(self, offset: int) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_wrong_chunk_offset_raises(self, offset: int) -> None:
+        _, reader, message = open_stream()
         if offset > 2:
             reader.chunk(message, 0, b"0123")
         reader.chunk(message, offset, b"x")
         assert isinstance(reader.sink.result, OutOfOrderError)
 
-    def test_entries_before_its_end_are_an_error(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_entries_before_last_chunk_raise(self) -> None:
+        _, reader, message = open_stream()
         reader.chunk(message, 0, b"0123")
         reader.entries(message, LAST, 1, 3)
         assert isinstance(reader.sink.result, OutOfOrderError)
 
-    def test_a_snapshot_before_the_position_is_an_error(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 100)
-        reader.chunk(driver.read_one(b"<"), 0, b"0123")
+    def test_snapshot_before_position_raises(self) -> None:
+        _, reader, message = open_stream(100)
+        reader.chunk(message, 0, b"0123")
         assert isinstance(reader.sink.result, OutOfOrderError)
 
-    def test_repeated_chunks_are_dropped_and_the_stream_begun_anew(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_duplicate_chunk_restarts_stream(self) -> None:
+        driver, reader, message = open_stream()
         reader.chunk(message, 0, b"0123")
         reader.chunk(message, 0, b"0123")
         assert arguments(driver.read_one(b"<")) == (0, 0, None)
@@ -306,11 +274,9 @@ class TestSnapshot:
         assert arguments(driver.read_one(b"<")) == (0, None, 4)
         assert len(reader.chunks) == 1
 
-    def test_another_snapshot_from_the_middle_on_is_not_mixed_in(self) -> None:
+    def test_replaced_snapshot_restarts_download(self) -> None:
         """If the peer has installed a newer snapshot between two chunks, the client requests it from the beginning."""
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+        driver, reader, message = open_stream()
         reader.chunk(message, 0, b"0123")
         reader.take()
         driver.read()
@@ -322,20 +288,16 @@ class TestSnapshot:
         reader.chunk(again, 0, b"AAAAABBBBB", index=200)
         assert reader.chunks == [(100, 0, b"0123"), (200, 0, b"AAAAABBBBB")]
 
-    def test_another_snapshot_from_its_beginning_on_is_taken(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_accepts_new_snapshot_from_offset_zero(self) -> None:
+        _, reader, message = open_stream()
         reader.chunk(message, 0, b"0123")
         reader.chunk(message, 0, b"AAAA", index=200)
         reader.chunk(message, 4, b"BBBBBB", index=200)
         assert reader.indexes == [-200]
 
-    def test_at_another_peer_it_starts_over(self) -> None:
+    def test_restarts_download_at_other_peer(self) -> None:
         """Snapshots with the same index, term and size may differ between peers (docs/faults.md, row W5)."""
-        driver = ready()
-        reader = Reader(driver, 3)
-        message = driver.read_one(b"<")
+        driver, reader, message = open_stream(3)
         reader.chunk(message, 0, b"AAAA")
         reader.take()
         driver.read()
@@ -346,10 +308,9 @@ class TestSnapshot:
         reader.chunk(again, 0, b"BBBBBBBBBB")
         assert reader.chunks == [(100, 0, b"AAAA"), (100, 0, b"BBBBBBBBBB")]
 
-    def test_at_the_same_peer_it_continues(self) -> None:
-        driver = ready()
-        reader = Reader(driver, 3, 7)
-        reader.chunk(driver.read_one(b"<"), 0, b"AAAA")
+    def test_resumes_download_at_same_peer(self) -> None:
+        driver, reader, message = open_stream(3, 7)
+        reader.chunk(message, 0, b"AAAA")
         reader.take()
         driver.lose_leader()
         driver.cluster_info(driver.read_one(b"^"), "1")
@@ -357,8 +318,8 @@ class TestSnapshot:
         assert arguments(driver.read_one(b"<")) == (3, 7, 4)
 
 
-class TestAnotherLeader:
-    def test_a_single_peer_that_does_not_lead_is_an_error(self) -> None:
+class TestFailover:
+    def test_single_peer_client_raises_not_leader(self) -> None:
         driver = Driver.for_peer()
         reader = Reader(driver)
         driver.reply(driver.read_one(b"<"), Protocols.REQUEST_ENTRIES, 0, "3")
@@ -366,18 +327,15 @@ class TestAnotherLeader:
         assert reader.sink.result.leader_id == "3"
         assert driver.read() == []
 
-    def test_silence_is_not_noticed_while_the_consumer_has_something_to_take(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        reader.entries(driver.read_one(b"<"), MORE, 1, 10)
+    def test_no_timeout_while_items_are_buffered(self) -> None:
+        driver, reader, message = open_stream()
+        reader.entries(message, MORE, 1, 10)
         driver.advance(60)
         assert driver.read() == []
         assert driver.session.next_time() is None
 
-    def test_it_is_requested_again_only_when_everything_was_consumed(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_restarts_only_after_buffer_drains(self) -> None:
+        driver, reader, message = open_stream()
         for n in range(3):
             reader.entries(message, MORE, 10 * n + 1, 10 * n + 10)
         driver.reply(message, Protocols.REQUEST_ENTRIES, 0, "3")
@@ -389,14 +347,9 @@ class TestAnotherLeader:
         again = driver.read_one(b"<")
         assert (again.url, arguments(again)) == (URLS["3"], (30, None, None))
 
-    def test_a_leader_that_has_applied_too_little_is_asked_again(self) -> None:
-        """The previous leader said that more entries follow.
-
-        They are committed, so the new leader will apply them too.
-        """
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_retries_when_new_leader_lags(self) -> None:
+        """The old leader announced more entries. They are committed, so the new leader will eventually apply them."""
+        driver, reader, message = open_stream()
         reader.entries(message, MORE, 1, 10)
         reader.take()
         driver.read()
@@ -407,21 +360,16 @@ class TestAnotherLeader:
         driver.advance(TIMEOUT_S + GRACE_S)
         while not (messages := driver.read()) or messages[-1].type != b"<":
             for message in messages:
-                driver.cluster_info(message, "3", leads=message.url == URLS["3"])
+                driver.cluster_info(message, "3", is_leader=message.url == URLS["3"])
         reader.entries(messages[-1], LAST, 11, 12)
         assert reader.indexes == list(range(1, 13))
         assert reader.sink.result is None
 
 
 class TestIdleStreams:
-    def test_a_stream_that_the_peer_may_have_dropped_is_requested_again(self) -> None:
-        """A peer drops an idle stream after 5 s (docs/protocol.md, "RequestEntries").
-
-        A late acknowledgement would start a new stream.
-        """
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_restarts_expired_stream(self) -> None:
+        """Peers drop a stream after 5 idle seconds, and a late acknowledgement would then start a new one."""
+        driver, reader, message = open_stream()
         for n in range(5):
             reader.entries(message, MORE, 10 * n + 1, 10 * n + 10)
         driver.advance(4.5)
@@ -434,10 +382,8 @@ class TestIdleStreams:
         assert again.id != message.id
         assert arguments(again) == (50, None, None)
 
-    def test_a_peer_that_floods_is_stopped(self) -> None:
-        driver = ready()
-        reader = Reader(driver)
-        message = driver.read_one(b"<")
+    def test_stops_peer_that_ignores_flow_control(self) -> None:
+        driver, reader, message = open_stream()
         frame = entry_frames(1, 1)[0] + bytes(1024 * 1024)
         index = 0
         while not driver.unread:

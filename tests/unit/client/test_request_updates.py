@@ -1,4 +1,4 @@
-"""What `request_updates` sends if an update fails, in virtual time."""
+"""Failure handling in `request_updates`, in virtual time."""
 
 from __future__ import annotations
 
@@ -10,22 +10,19 @@ from typing import Any, cast
 
 import pytest
 
-from support.fake_peers import Frames
+from support.fake_peers import Frames, numbers
 from support.session_driver import Driver
 from zmqraft.client import UpdatesStream
 from zmqraft.client.io import streams
 from zmqraft.client.io.updates import Update
 from zmqraft.client.io.waiting import InFlightLimit, run
 from zmqraft.constants import ABSENT
-from zmqraft.errors import (
-    RequestExpiredError,
-    RequestTimeoutError,
-)
+from zmqraft.errors import RequestExpiredError, RequestTimeoutError
 from zmqraft.protocol.schema import Protocols
 
 
 class Source:
-    """An endless iterable of updates that counts how many were taken."""
+    """An endless iterable of updates that counts the items consumed."""
 
     def __init__(self) -> None:
         self.taken = 0
@@ -34,10 +31,6 @@ class Source:
         for number in itertools.count():
             self.taken += 1
             yield b"%d" % number
-
-
-def numbers(count: int) -> list[bytes]:
-    return [b"%d" % number for number in range(count)]
 
 
 def expired() -> Frames:
@@ -55,11 +48,11 @@ class UnusedSignal:
 
 
 class InlineDriver:
-    """Runs commands in virtual time: at once, or later if ``held`` is a list."""
+    """Runs commands immediately, or collects them while ``deferred`` is a list."""
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
-        self.held: list[Callable[[float], object]] | None = None
+        self.deferred: list[Callable[[float], object]] | None = None
 
     def new_signal(self) -> UnusedSignal:
         return UnusedSignal()
@@ -68,21 +61,21 @@ class InlineDriver:
         return True
 
     def call(self, command: Callable[[float], object]) -> None:
-        if self.held is None:
+        if self.deferred is None:
             command(self.driver.now)
         else:
-            self.held.append(command)
+            self.deferred.append(command)
 
-    call_if_open = call_from_collector = call_soon = call
+    call_if_open = call_from_finalizer = call_soon = call
 
-    def let_go(self) -> None:
-        held, self.held = self.held or [], None
-        for command in held:
+    def run_deferred(self) -> None:
+        deferred, self.deferred = self.deferred or [], None
+        for command in deferred:
             command(self.driver.now)
 
 
-class Virtual:
-    """A stream over a session in virtual time, with as many updates in flight as allowed."""
+class Harness:
+    """An update stream with a full pipeline, on a session in virtual time."""
 
     def __init__(self, in_flight: int, *, deadlines_s: tuple[float, ...] = ()) -> None:
         self.driver = Driver.following()
@@ -101,9 +94,9 @@ class Virtual:
         self.fill()
 
     def fill(self) -> None:
-        run(self.stream._async_stream._fill())
+        run(self.stream._stream._fill())
 
-    def check_nothing_is_left(self) -> None:
+    def assert_drained(self) -> None:
         assert self.driver.session.request_count == 0
         assert (self.limit.count, self.limit.size) == (0, 0)
 
@@ -115,53 +108,53 @@ class EmptiedByAnotherThread(deque[Any]):
         return item
 
 
-class TestWhatIsSent:
-    def test_another_thread_may_remove_updates_while_the_client_is_closed(self) -> None:
-        virtual = Virtual(1)
-        virtual.thread.held, virtual.stream._stream._in_flight = [], 10
-        virtual.fill()
-        pipeline = virtual.stream._stream._pipeline
+class TestFailures:
+    def test_tolerates_concurrent_removal_during_close(self) -> None:
+        harness = Harness(1)
+        harness.thread.deferred, harness.stream._stream._in_flight = [], 10
+        harness.fill()
+        pipeline = harness.stream._stream._pipeline
         pipeline._count_max, pipeline._updates = 10, EmptiedByAnotherThread(pipeline._updates)
-        virtual.thread.let_go()
+        harness.thread.run_deferred()
         assert len(pipeline.batches) == 2
 
-    def test_updates_behind_a_failed_one_are_not_sent(self) -> None:
-        virtual = Virtual(5, deadlines_s=(1000.0, 1000.0, 0.1))
-        driver = virtual.driver
+    def test_updates_after_failed_one_are_not_sent(self) -> None:
+        harness = Harness(5, deadlines_s=(1000.0, 1000.0, 0.1))
+        driver = harness.driver
         driver.advance(0.2)
-        virtual.fill()
-        assert virtual.source.taken == 5
+        harness.fill()
+        assert harness.source.taken == 5
         driver.find_leader()
         sent = driver.read()
         assert [message.arguments for message in sent] == [(b"0",), (b"1",)]
         for index, message in enumerate(sent, 1):
             driver.committed(message, index)
-        assert [next(virtual.stream), next(virtual.stream)] == [1, 2]
+        assert [next(harness.stream), next(harness.stream)] == [1, 2]
         with pytest.raises(RequestTimeoutError):
-            next(virtual.stream)
+            next(harness.stream)
         assert driver.read() == []
-        virtual.check_nothing_is_left()
+        harness.assert_drained()
 
-    def test_updates_that_start_only_after_the_failure_are_not_sent(self) -> None:
-        virtual = Virtual(1)
-        driver, thread, stream = virtual.driver, virtual.thread, virtual.stream
+    def test_updates_queued_during_failure_are_not_sent(self) -> None:
+        harness = Harness(1)
+        driver, thread, stream = harness.driver, harness.thread, harness.stream
         driver.find_leader()
         (sent,) = driver.read()
-        thread.held = []
+        thread.deferred = []
         stream._stream._in_flight = 3
-        virtual.fill()
-        assert virtual.source.taken == 3
+        harness.fill()
+        assert harness.source.taken == 3
         driver.reply_frames(sent, *expired())
-        thread.let_go()
+        thread.run_deferred()
         driver.flush()
         assert driver.read() == []
         with pytest.raises(RequestExpiredError):
             next(stream)
-        virtual.check_nothing_is_left()
+        harness.assert_drained()
 
-    def test_earlier_updates_return_their_indexes_first(self) -> None:
-        virtual = Virtual(4)
-        driver, stream = virtual.driver, virtual.stream
+    def test_yields_earlier_indexes_before_error(self) -> None:
+        harness = Harness(4)
+        driver, stream = harness.driver, harness.stream
         driver.find_leader()
         sent = driver.read()
         assert [message.arguments for message in sent] == [(data,) for data in numbers(4)]
@@ -174,16 +167,16 @@ class TestWhatIsSent:
         assert [next(stream), next(stream)] == [7, 8]
         with pytest.raises(RequestExpiredError):
             next(stream)
-        assert virtual.source.taken == 4
-        virtual.check_nothing_is_left()
+        assert harness.source.taken == 4
+        harness.assert_drained()
 
-    def test_the_first_of_two_failures_counts(self) -> None:
-        virtual = Virtual(3)
-        driver = virtual.driver
+    def test_raises_error_of_earliest_update(self) -> None:
+        harness = Harness(3)
+        driver = harness.driver
         driver.find_leader()
         sent = driver.read()
         driver.reply_frames(sent[1], *expired())
         driver.reply_frames(sent[0], *expired())
         with pytest.raises(RequestExpiredError, match=sent[0].id.hex()):
-            next(virtual.stream)
-        virtual.check_nothing_is_left()
+            next(harness.stream)
+        harness.assert_drained()

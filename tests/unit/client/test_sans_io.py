@@ -1,4 +1,4 @@
-"""The code that the blocking and asyncio clients share uses no sockets, clocks or threads."""
+"""The session package must not use sockets, clocks or threads."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def imported(path: Path) -> set[str]:
     return {name.partition(".")[0] for name in names}
 
 
-def test_the_session_imports_no_io_modules() -> None:
+def test_session_imports_no_io_modules() -> None:
     assert IO & imported(CLIENT / "io/io_thread.py")
     assert not IO & {name for path in (CLIENT / "session").iterdir() if path.suffix == ".py" for name in imported(path)}

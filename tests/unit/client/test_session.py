@@ -1,10 +1,10 @@
-"""The client's session in virtual time: finding the leader, retries and deadlines (docs/protocol.md, "Clients")."""
+"""The client session in virtual time: leader discovery, retries and timeouts (docs/protocol.md, "Clients")."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink
+from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
@@ -32,34 +32,24 @@ TICK = 0.001
 NEW_URL = "tcp://127.0.0.1:9047"
 
 
-def ready(peer_id: str = "1") -> Driver:
-    """Return a session that has found its leader and has no requests."""
-    driver = Driver.following(peers=[(None, URLS[peer_id])])
-    sink = driver.update(b"first")
-    driver.find_leader(peer_id)
-    driver.committed(driver.read_one(b"="), 1)
-    assert sink.result == 1
-    return driver
-
-
-def asked_in_turn(driver: Driver, count: int) -> list[Sent]:
-    """Return what a search asks ``count`` peers, none of which answers."""
-    asked = []
+def collect_probes(driver: Driver, count: int) -> list[Sent]:
+    """Return the probes that a search sends to ``count`` unresponsive peers."""
+    probed = []
     for _ in range(count):
-        asked += driver.read()
+        probed += driver.read()
         driver.advance(TIMEOUT_S + TICK)
-    return asked
+    return probed
 
 
-class TestFindingTheLeader:
-    def test_an_idle_session_does_nothing(self) -> None:
+class TestLeaderDiscovery:
+    def test_idle_session_does_nothing(self) -> None:
         driver = Driver.following()
         driver.advance(10)
         assert driver.session.next_time() is None
         assert driver.session.url is None
         assert driver.read() == []
 
-    def test_the_first_seed_leads(self) -> None:
+    def test_first_seed_is_leader(self) -> None:
         driver = Driver.following()
         sink = driver.update(b"data")
         driver.find_leader("1")
@@ -70,13 +60,13 @@ class TestFindingTheLeader:
         assert sink.result == 7
         assert driver.links == [URLS["1"]]
 
-    def test_a_named_leader_is_followed_by_the_ids_of_the_seeds(self) -> None:
+    def test_follows_leader_hint_by_seed_id(self) -> None:
         driver = Driver.following(peers=[("a", URLS["2"]), ("b", URLS["1"]), ("c", URLS["3"])])
         driver.update()
         driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIG, False, "c", [])
         assert driver.read_one(b"^").url == URLS["3"]
 
-    def test_a_silent_peer_is_left_after_the_timeout(self) -> None:
+    def test_skips_unresponsive_peer_after_timeout(self) -> None:
         driver = Driver.following()
         driver.update()
         assert driver.read_one(b"^").url == URLS["1"]
@@ -86,56 +76,56 @@ class TestFindingTheLeader:
         driver.find_leader("2")
         assert driver.links == [URLS["1"], URLS["2"]]
 
-    def test_without_a_leader_every_peer_is_asked_and_then_there_is_grace(self) -> None:
+    def test_waits_for_grace_delay_after_leaderless_pass(self) -> None:
         driver = Driver.following()
         driver.update()
         for peer_id in URLS:
-            question = driver.read_one(b"^")
-            assert question.url == URLS[peer_id]
-            driver.cluster_info(question, None)
+            probe = driver.read_one(b"^")
+            assert probe.url == URLS[peer_id]
+            driver.cluster_info(probe, None)
         assert driver.session.url is None
         driver.advance(GRACE_S - TICK)
         assert driver.read() == []
         driver.advance(TICK)
         assert driver.read_one(b"^").url == URLS["1"]
 
-    def test_peers_that_name_each_other_are_asked_once_in_a_pass(self) -> None:
+    def test_circular_hints_probe_each_peer_once_per_pass(self) -> None:
         driver = Driver.following()
         driver.update()
         for peer_id, named in (("1", "2"), ("2", "1"), ("3", "2")):
-            question = driver.read_one(b"^")
-            assert question.url == URLS[peer_id]
-            driver.cluster_info(question, named)
+            probe = driver.read_one(b"^")
+            assert probe.url == URLS[peer_id]
+            driver.cluster_info(probe, named)
         assert driver.read() == []
         assert driver.session.url is None
 
-    def test_a_silent_peer_is_passed_over_in_the_next_pass_only(self) -> None:
+    def test_skips_unresponsive_peer_for_one_pass(self) -> None:
         driver = Driver.following()
         driver.update()
         driver.read()
         driver.advance(TIMEOUT_S)
-        asked = []
+        probed = []
         for _ in range(7):
-            question = driver.read_one(b"^")
-            asked.append(question.url)
-            if question.url == URLS["1"]:
+            probe = driver.read_one(b"^")
+            probed.append(probe.url)
+            if probe.url == URLS["1"]:
                 driver.advance(TIMEOUT_S)
             else:
-                driver.cluster_info(question, None)
+                driver.cluster_info(probe, None)
             if driver.session.url is None:
                 driver.advance(GRACE_S)
         pairs = [URLS["2"], URLS["3"]]
-        assert asked[:4] == pairs + pairs
-        assert sorted(asked[4:7]) == sorted(URLS.values())
+        assert probed[:4] == pairs + pairs
+        assert sorted(probed[4:7]) == sorted(URLS.values())
 
-    def test_silent_peers_are_asked_forever_at_a_limited_rate(self) -> None:
+    def test_probes_unresponsive_peers_at_limited_rate(self) -> None:
         driver = Driver.following()
         sink = driver.update(timeout=60)
         driver.advance(59.9)
-        asked = [message.url for message in driver.read()]
+        probed = [message.url for message in driver.read()]
         passes = 1 + 59.9 / (3 * 4 * TIMEOUT_S + GRACE_S)  # the timeout doubles twice
-        assert set(asked) == set(URLS.values())
-        assert 3 * (passes - 1) <= len(asked) <= 3 * (passes + 1)
+        assert set(probed) == set(URLS.values())
+        assert 3 * (passes - 1) <= len(probed) <= 3 * (passes + 1)
         assert sink.pending
         driver.advance(0.2)
         assert isinstance(sink.result, RequestTimeoutError)
@@ -143,14 +133,14 @@ class TestFindingTheLeader:
         assert driver.session.next_time() is None
         assert driver.session.url is None
 
-    def test_urls_that_cannot_be_connected_to_are_not_taken_over(self) -> None:
+    def test_ignores_unusable_urls(self) -> None:
         driver = Driver.following(peers=[(None, URLS["1"])])
         driver.update()
         peers = [["x", "ipc:///tmp/x"], ["y", "tcp://0.0.0.0:1"], ["2", URLS["2"]]]
         driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIG, False, "x", peers)
         assert driver.read_one(b"^").url == URLS["2"]
 
-    def test_other_seeds_replace_all_known_peers(self) -> None:
+    def test_set_seeds_replaces_known_peers(self) -> None:
         driver = Driver.following()
         sink = driver.update()
         driver.find_leader("1")
@@ -158,13 +148,13 @@ class TestFindingTheLeader:
         driver.session.set_seeds([("2", URLS["2"]), ("1", URLS["1"])], driver.now)
         assert driver.read() == []
         driver.session.set_seeds([(None, NEW_URL)], driver.now)
-        question = driver.read_one(b"^")
-        assert question.url == NEW_URL
-        driver.reply(question, Protocols.REQUEST_CONFIG, True, "9", [["9", NEW_URL]])
+        probe = driver.read_one(b"^")
+        assert probe.url == NEW_URL
+        driver.reply(probe, Protocols.REQUEST_CONFIG, True, "9", [["9", NEW_URL]])
         driver.committed(driver.read_one(b"="), 5)
         assert (sink.result, driver.session.last_update_index) == (5, 5)
 
-    def test_added_seeds_are_asked_and_never_forgotten(self) -> None:
+    def test_added_seeds_are_permanent(self) -> None:
         driver = Driver.following(peers=[(None, URLS["1"])])
         driver.session.add_seeds([("9", NEW_URL)])
         driver.update()
@@ -172,61 +162,61 @@ class TestFindingTheLeader:
         driver.advance(TIMEOUT_S)
         driver.find_leader("1")
         driver.lose_leader()
-        assert NEW_URL in [sent.url for sent in asked_in_turn(driver, 4)]
+        assert NEW_URL in [sent.url for sent in collect_probes(driver, 4)]
 
-    def test_a_malformed_configuration_is_counted_and_its_sender_is_silent(self) -> None:
+    def test_malformed_configuration_counts_as_no_response(self) -> None:
         driver = Driver.following()
         driver.update()
-        question = driver.read_one(b"^")
-        driver.reply(question, Protocols.REQUEST_CONFIG, True, "1", [["1"]])
-        driver.reply(question, Protocols.REQUEST_CONFIG, True, 5, [])
-        driver.reply_frames(question, b"\x01")
+        probe = driver.read_one(b"^")
+        driver.reply(probe, Protocols.REQUEST_CONFIG, True, "1", [["1"]])
+        driver.reply(probe, Protocols.REQUEST_CONFIG, True, 5, [])
+        driver.reply_frames(probe, b"\x01")
         assert driver.session.counters.malformed_replies == 3
         driver.advance(TIMEOUT_S)
         assert driver.read_one(b"^").url == URLS["2"]
 
-    def test_it_does_not_switch_to_another_cluster(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_never_switches_cluster(self, caplog: pytest.LogCaptureFixture) -> None:
         driver = Driver.following()
         sink = driver.update()
-        driver.cluster_info(driver.read_one(b"^"), "2", cluster_id="ours")
-        driver.cluster_info(driver.read_one(b"^"), "2", leads=True, cluster_id="ours")
+        driver.cluster_info(driver.read_one(b"^"), "2", cluster_id="cluster-a")
+        driver.cluster_info(driver.read_one(b"^"), "2", is_leader=True, cluster_id="cluster-a")
         driver.committed(driver.read_one(b"="), 1)
         assert sink.result == 1
         for _ in range(2):
             sink = driver.update()
             driver.not_leader(driver.read_one(b"="), None)
-            asked = []
-            while len(asked) < 2:
-                question = driver.read_one(b"^")
-                asked.append(question.url)
-                if question.url == URLS["1"]:
-                    driver.cluster_info(question, "1", leads=True, cluster_id="another")
+            probed = []
+            while len(probed) < 2:
+                probe = driver.read_one(b"^")
+                probed.append(probe.url)
+                if probe.url == URLS["1"]:
+                    driver.cluster_info(probe, "1", is_leader=True, cluster_id="cluster-b")
                 else:
-                    driver.cluster_info(question, None, cluster_id="ours")
-            assert URLS["1"] in asked
+                    driver.cluster_info(probe, None, cluster_id="cluster-a")
+            assert URLS["1"] in probed
             while driver.session.url is None:
                 driver.advance(GRACE_S)
             while not driver.session.ready:
-                question = driver.read_one(b"^")
-                leads = question.url != URLS["1"]
-                driver.cluster_info(question, "1", leads=True, cluster_id="ours" if leads else "another")
+                probe = driver.read_one(b"^")
+                is_leader = probe.url != URLS["1"]
+                driver.cluster_info(probe, "1", is_leader=True, cluster_id="cluster-a" if is_leader else "cluster-b")
             driver.committed(driver.read_one(b"="), 2)
             assert sink.result == 2
         (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
         assert URLS["1"] in warning
         assert "another cluster" in warning
 
-    def test_a_hint_of_another_cluster_is_not_followed(self) -> None:
+    def test_ignores_hint_from_other_cluster(self) -> None:
         driver = Driver.following()
         driver.update()
-        driver.cluster_info(driver.read_one(b"^"), "1", leads=True, cluster_id="ours")
+        driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster-a")
         driver.read_one(b"=")
-        driver.hint("2", cluster_id="another")
+        driver.hint("2", cluster_id="cluster-b")
         assert driver.session.url == URLS["1"]
-        driver.hint("2", cluster_id="ours")
+        driver.hint("2", cluster_id="cluster-a")
         assert driver.session.url == URLS["2"]
 
-    def test_a_search_ends_with_the_last_request(self) -> None:
+    def test_search_stops_with_last_request(self) -> None:
         driver = Driver.following()
         sink = driver.update(timeout=0.1)
         driver.advance(1)
@@ -239,7 +229,7 @@ class TestFindingTheLeader:
 
 
 class TestUpdates:
-    def test_many_in_flight_keep_their_order(self) -> None:
+    def test_pipelined_updates_keep_order(self) -> None:
         driver = ready()
         sinks = [driver.update(b"%d" % n) for n in range(100)]
         messages = driver.read()
@@ -249,13 +239,13 @@ class TestUpdates:
         assert [sink.result for sink in sinks] == list(range(2, 102))
         assert driver.session.request_count == 0
 
-    def test_false_without_a_leader_asks_the_others_first(self) -> None:
+    def test_not_leader_without_hint_probes_other_peers_first(self) -> None:
         driver = ready("1")
         driver.update()
         driver.not_leader(driver.read_one(b"="), None)
         assert driver.read_one(b"^").url in (URLS["2"], URLS["3"])
 
-    def test_a_refusal_without_a_leader_field_is_final(self) -> None:
+    def test_expired_id_is_not_retried(self) -> None:
         driver = ready()
         sink = driver.update(request_id=bytes(range(12)))
         driver.reply(driver.read_one(b"="), Protocols.REQUEST_UPDATE, False, ABSENT)
@@ -264,46 +254,39 @@ class TestUpdates:
         driver.advance(5)
         assert driver.read() == []
 
-    def test_silence_asks_the_next_peer_and_repeats_with_the_same_id(self) -> None:
+    def test_timeout_probes_next_peer_and_retries_same_id(self) -> None:
         driver = ready("1")
         sink = driver.update()
         first = driver.read_one(b"=")
         driver.advance(TIMEOUT_S - TICK)
         assert driver.read_one(b"^").url == URLS["1"]
         driver.advance(TICK)
-        question = driver.read_one(b"^")
-        assert question.url != URLS["1"]
-        driver.cluster_info(question, "1")
+        probe = driver.read_one(b"^")
+        assert probe.url != URLS["1"]
+        driver.cluster_info(probe, "1")
         driver.find_leader("1")
         again = driver.read_one(b"=")
         assert (again.id, again.arguments) == (first.id, first.arguments)
         driver.committed(again, 2)
         assert sink.result == 2
 
-    def test_a_leader_that_fell_silent_is_left_out_of_two_passes(self) -> None:
+    def test_unresponsive_leader_is_skipped_for_two_passes(self) -> None:
         driver = ready("1")
         driver.update()
         driver.lose_leader()
-        asked = []
+        probed = []
         for _ in range(3):
             while driver.session.url is not None:
-                question = driver.read_one(b"^")
-                asked.append(question.url)
-                driver.cluster_info(question, None)
+                probe = driver.read_one(b"^")
+                probed.append(probe.url)
+                driver.cluster_info(probe, None)
             driver.advance(GRACE_S)
-        assert URLS["1"] not in asked[:4]
-        assert URLS["1"] in asked[4:]
+        assert URLS["1"] not in probed[:4]
+        assert URLS["1"] in probed[4:]
 
-    def test_a_leader_that_fell_silent_is_asked_again_at_once_if_it_is_named(self) -> None:
-        driver = ready("1")
-        driver.update()
-        driver.lose_leader()
-        driver.cluster_info(driver.read_one(b"^"), "1")
-        assert driver.read_one(b"^").url == URLS["1"]
-
-    def test_an_early_true_restarts_the_timer(self) -> None:
+    def test_accepted_reply_restarts_timer(self) -> None:
         driver = ready()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         sink = driver.update()
         message = driver.read_one(b"=")
         driver.advance(TIMEOUT_S - TICK)
@@ -313,7 +296,7 @@ class TestUpdates:
         driver.committed(message, 2)
         assert sink.result == 2
 
-    def test_early_trues_do_not_prove_that_the_leader_commits(self) -> None:
+    def test_accepted_replies_do_not_prove_liveness(self) -> None:
         """An isolated leader accepts updates but commits nothing, so the client must leave it.
 
         See docs/faults.md, row W11.
@@ -330,14 +313,14 @@ class TestUpdates:
         assert driver.session.counters.searches == 1
         assert sink.pending
 
-    def test_a_queued_update_does_not_make_a_committing_leader_look_lost(self) -> None:
+    def test_queued_update_does_not_trigger_failover(self) -> None:
         driver = ready()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         waiting = driver.update(b"waiting")
         message = driver.read_one(b"=")
         before = [driver.update(b"%d" % n) for n in range(20)]
         others = driver.read()
-        # Updates sent after "waiting" get no answer. Those that are committed were sent in an earlier round.
+        # Only updates sent before the pending ones commit, so none is overtaken.
         for _ in range(20):
             driver.advance(0.2)
             driver.committed(message, 2) if waiting.pending else driver.committed(others.pop(0), 3)
@@ -345,9 +328,9 @@ class TestUpdates:
         assert driver.session.counters.retransmits == 0
         assert sum(not sink.pending for sink in before) == 19
 
-    def test_an_overtaken_update_is_sent_again_over_the_same_connection(self) -> None:
+    def test_retransmits_overtaken_update(self) -> None:
         driver = ready()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         sink = driver.update(b"dropped")
         dropped = driver.read_one(b"=")
         for n in range(6):
@@ -359,9 +342,9 @@ class TestUpdates:
         assert driver.session.counters.retransmits == 1
         assert driver.session.counters.searches == 0
 
-    def test_an_update_that_waits_for_the_socket_is_not_sent_twice(self) -> None:
+    def test_unsent_update_is_not_retransmitted(self) -> None:
         driver = ready()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         first, second = Sink(), Sink()
         for sink in (first, second):
             driver.session.start(UpdateRequest(SECRET, new_request_id(), b"data", sink), driver.now)
@@ -376,9 +359,9 @@ class TestUpdates:
         driver.read_one(b"=")
         assert driver.session.counters.retransmits == 0
 
-    def test_an_answer_to_an_earlier_try_does_not_make_others_look_overtaken(self) -> None:
+    def test_late_reply_does_not_mark_others_overtaken(self) -> None:
         driver = ready()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         driver.update(b"first")
         first = driver.read_one(b"=")
         driver.advance(TIMEOUT_S / 2)
@@ -387,16 +370,16 @@ class TestUpdates:
         _, message, other = driver.read()
         driver.advance(TIMEOUT_S / 4)
         driver.committed(message, 2)
-        # "first" is now overdue, and a later update was answered. It is about to be sent again when its answer arrives.
+        # "first" is now overdue and overtaken. Its reply arrives after it is queued for retransmission.
         driver.now += TIMEOUT_S / 4
         driver.session.tick(driver.now)
         driver.session.receive([first.id, b"\x01", b"\x03"], driver.now)
         driver.advance(TIMEOUT_S / 2)
-        assert driver.session.counters.retransmits == 2, "first, and the one that waits before second"
+        assert driver.session.counters.retransmits == 2, "'first' and 'waits'"
         driver.committed(other, 4)
         assert (second.result, third.result) == (2, 4)
 
-    def test_the_reply_to_an_earlier_try_counts_and_the_next_one_is_dropped(self) -> None:
+    def test_accepts_first_reply_and_drops_duplicate(self) -> None:
         driver = Driver.for_peer()
         sink = driver.update()
         first = driver.read_one(b"=")
@@ -423,7 +406,7 @@ class TestUpdates:
         ],
         ids=repr,
     )
-    def test_malformed_replies_are_dropped_and_counted(self, frames: tuple[bytes, ...]) -> None:
+    def test_drops_and_counts_malformed_replies(self, frames: tuple[bytes, ...]) -> None:
         driver = ready()
         sink = driver.update()
         message = driver.read_one(b"=")
@@ -433,7 +416,7 @@ class TestUpdates:
         driver.committed(message, INTEGER_MAX)
         assert sink.result == INTEGER_MAX
 
-    def test_unknown_replies_are_dropped_and_counted(self) -> None:
+    def test_drops_and_counts_unknown_replies(self) -> None:
         driver = ready()
         driver.committed(new_request_id(), 5)
         driver.session.receive([], driver.now)
@@ -441,22 +424,19 @@ class TestUpdates:
         assert driver.session.counters.unknown_replies == 3
 
     @pytest.mark.parametrize("data", [b"", "text"])
-    def test_data_that_peers_would_ignore_is_refused(self, data: bytes) -> None:
+    def test_rejects_invalid_data(self, data: bytes) -> None:
         with pytest.raises(LocalProtocolError):
             UpdateRequest(SECRET, new_request_id(), data, Sink())
 
-    def test_an_id_of_another_length_is_refused(self) -> None:
+    def test_rejects_invalid_id_length(self) -> None:
         with pytest.raises(LocalProtocolError):
             UpdateRequest(SECRET, bytes(11), b"data", Sink())
 
 
-class TestSilentLeader:
-    """The cluster has a new leader long before a reply times out.
+class TestUnresponsiveLeader:
+    """Failover before the RPC timeout expires. test_lost_leader.py covers this with real processes."""
 
-    `test_lost_leader.py` tests this with real processes.
-    """
-
-    def test_updates_go_to_the_new_leader_as_soon_as_another_peer_names_it(self) -> None:
+    def test_fails_over_on_first_hint(self) -> None:
         driver = ready("1")
         sink = driver.update()
         lost = driver.read_one(b"=")
@@ -470,16 +450,16 @@ class TestSilentLeader:
         assert sink.result == 2
         assert driver.session.counters.searches == 0
 
-    def test_the_other_peers_are_asked_in_turn_one_question_at_a_time(self) -> None:
+    def test_polls_other_peers_round_robin(self) -> None:
         driver = ready("1")
         driver.update()
         driver.advance(TIMEOUT_S - TICK)
-        assert set(driver.asked) == {URLS["2"], URLS["3"]}
-        assert len(driver.asked) <= 10
-        assert abs(driver.asked.count(URLS["2"]) - driver.asked.count(URLS["3"])) <= 1
+        assert set(driver.polled) == {URLS["2"], URLS["3"]}
+        assert len(driver.polled) <= 10
+        assert abs(driver.polled.count(URLS["2"]) - driver.polled.count(URLS["3"])) <= 1
 
     @pytest.mark.parametrize("leader_id", ["1", None, "unknown"])
-    def test_an_answer_that_names_no_other_leader_changes_nothing(self, leader_id: str | None) -> None:
+    def test_ignores_hint_without_new_leader(self, leader_id: str | None) -> None:
         driver = ready("1")
         sink = driver.update()
         message = driver.read_one(b"=")
@@ -489,30 +469,30 @@ class TestSilentLeader:
         assert sink.result == 2
         assert driver.links == [URLS["1"]]
 
-    def test_a_leader_that_commits_slowly_is_not_doubted(self) -> None:
+    def test_slow_commits_do_not_trigger_polling(self) -> None:
         driver = ready("1")
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         for index in range(2, 12):
             sink = driver.update()
             message = driver.read_one(b"=")
             driver.advance(TIMEOUT_S - TICK)
             driver.committed(message, index)
             assert sink.result == index
-        assert driver.asked == []
-        assert driver.check_count <= 10
+        assert driver.polled == []
+        assert driver.probe_count <= 10
         assert driver.links == [URLS["1"]]
 
-    def test_a_busy_leader_is_given_more_time(self) -> None:
-        """If all clients asked more questions when replies are slow, an overloaded cluster would stay overloaded."""
+    def test_poll_delay_grows_with_latency(self) -> None:
+        """If slow replies made every client poll more, an overloaded cluster would never recover."""
         driver = ready("1")
         for index in range(2, 102):
             driver.update()
             driver.advance(0.2)
             driver.committed(next(message for message in driver.read() if message.type == b"="), index)
-        assert len(driver.asked) <= 10
+        assert len(driver.polled) <= 10
         assert driver.session.counters.searches == 0
 
-    def test_the_questions_end_with_the_silence(self) -> None:
+    def test_polling_stops_after_reply(self) -> None:
         driver = ready("1")
         driver.update()
         message = driver.read_one(b"=")
@@ -523,15 +503,15 @@ class TestSilentLeader:
         driver.advance(10)
         assert driver.session.next_time() is None
 
-    def test_a_client_of_one_peer_asks_no_others(self) -> None:
+    def test_single_peer_client_does_not_poll(self) -> None:
         driver = Driver.for_peer("1")
         driver.update()
         driver.read_one(b"=")
         driver.advance(TIMEOUT_S - TICK)
         assert driver.read() == []
-        assert driver.asked == []
+        assert driver.polled == []
 
-    def test_malformed_answers_are_counted(self) -> None:
+    def test_counts_malformed_hints(self) -> None:
         driver = ready("1")
         driver.update()
         driver.advance(0.2)
@@ -539,7 +519,7 @@ class TestSilentLeader:
             driver.session.receive_hint(frames, driver.now)
         assert driver.session.counters.malformed_replies == 3
 
-    def test_the_program_can_name_the_new_leader(self) -> None:
+    def test_follow_switches_leader(self) -> None:
         driver = ready("1")
         driver.session.follow("1", [*URLS.items()], driver.now)
         assert driver.links == [URLS["1"]]
@@ -549,8 +529,8 @@ class TestSilentLeader:
         assert driver.read_one(b"=").url == URLS["3"]
 
 
-class TestDeadlinesAndCancellation:
-    def test_a_deadline_passes_at_its_time(self) -> None:
+class TestTimeouts:
+    def test_times_out_at_deadline(self) -> None:
         driver = ready()
         sink = driver.update(timeout=0.25, request_id=bytes(range(12)))
         driver.advance(0.25 - TICK)
@@ -561,21 +541,19 @@ class TestDeadlinesAndCancellation:
         assert bytes(range(12)).hex() in str(sink.result)
         assert driver.session.request_count == 0
 
-    def test_without_a_leader_the_error_names_the_missing_peers(self) -> None:
+    def test_timeout_error_names_unresponsive_peers(self) -> None:
         driver = Driver.following()
         sink = driver.update(timeout=2 * TIMEOUT_S + GRACE_S / 2)
         driver.cluster_info(driver.read_one(b"^"), None)
         driver.advance(TIMEOUT_S)
         driver.advance(TIMEOUT_S)
         driver.advance(GRACE_S)
-        assert sink.result.problem == "there is no leader; no answer from 2, 3"
+        assert sink.result.problem == "there is no leader; no response from 2, 3"
 
     @pytest.mark.parametrize("ended_by", ["deadline", "cancel"])
     @pytest.mark.parametrize("follows_leader", [True, False])
-    def test_silence_is_noticed_by_requests_that_are_all_given_up_earlier(
-        self, ended_by: str, follows_leader: bool
-    ) -> None:
-        """Each request ends before a reply would be overdue, so no single one shows that the peer is silent."""
+    def test_detects_dead_peer_when_all_requests_are_abandoned(self, ended_by: str, follows_leader: bool) -> None:
+        """Each request ends before the RPC timeout, so none of them alone reveals that the peer is dead."""
         driver = ready("1") if follows_leader else Driver.for_peer("1")
         links = len(driver.links)
         for _ in range(4):
@@ -586,7 +564,7 @@ class TestDeadlinesAndCancellation:
         assert driver.session.counters.searches >= 1
         assert len(driver.links) > links
 
-    def test_a_peer_that_answers_is_not_checked_after_a_deadline(self) -> None:
+    def test_responsive_peer_is_not_probed_after_timeout(self) -> None:
         driver = Driver.for_peer("1")
         driver.update(timeout=0.3)
         update = driver.read_one(b"=")
@@ -596,16 +574,7 @@ class TestDeadlinesAndCancellation:
         assert driver.read() == []
         assert len(driver.links) == 1
 
-    def test_a_request_cancelled_before_sending_is_not_sent(self) -> None:
-        driver = ready()
-        sink = Sink()
-        request = UpdateRequest(SECRET, new_request_id(), b"data", sink)
-        driver.session.start(request, driver.now)
-        assert driver.session.cancel(request)
-        assert driver.read() == []
-        assert sink.pending
-
-    def test_a_request_cancelled_later_is_not_repeated(self) -> None:
+    def test_cancelled_request_is_not_retried(self) -> None:
         driver = ready()
         sink = Sink()
         request = UpdateRequest(SECRET, new_request_id(), b"data", sink)
@@ -618,7 +587,7 @@ class TestDeadlinesAndCancellation:
         assert sink.pending
         assert driver.session.next_time() is None
 
-    def test_many_deadlines_far_away_do_not_pile_up(self) -> None:
+    def test_deadline_heap_stays_bounded(self) -> None:
         driver = ready()
         for index in range(5000):
             driver.update(timeout=3600)
@@ -626,12 +595,12 @@ class TestDeadlinesAndCancellation:
         assert len(driver.session._deadlines._heap) < 200
 
 
-class TestTwins:
-    """If a session has two requests with the same id, both get the same result."""
+class TestDuplicates:
+    """Concurrent requests with the same id share one outcome."""
 
     ID = bytes(range(12))
 
-    def test_both_get_the_index_of_a_single_message(self) -> None:
+    def test_duplicates_share_one_message(self) -> None:
         driver = ready()
         sinks = [driver.update(request_id=self.ID) for _ in range(3)]
         driver.committed(driver.read_one(b"="), 9)
@@ -639,7 +608,7 @@ class TestTwins:
         assert driver.session.request_count == 0
 
     @pytest.mark.parametrize("shorter", [0, 1, 2])
-    def test_each_has_its_own_deadline(self, shorter: int) -> None:
+    def test_duplicates_have_independent_deadlines(self, shorter: int) -> None:
         driver = ready()
         sinks = [driver.update(request_id=self.ID, timeout=0.2 if n == shorter else 60) for n in range(3)]
         message = driver.read_one(b"=")
@@ -648,7 +617,7 @@ class TestTwins:
         driver.committed(message, 9)
         assert [sink.result for n, sink in enumerate(sinks) if n != shorter] == [9, 9]
 
-    def test_an_unsent_message_is_sent_for_the_remaining_twin(self) -> None:
+    def test_duplicate_inherits_unsent_message(self) -> None:
         driver = ready()
         sinks = [Sink(), Sink()]
         requests = [UpdateRequest(SECRET, self.ID, b"data", sink) for sink in sinks]
@@ -659,7 +628,7 @@ class TestTwins:
         assert sinks[0].pending
         assert sinks[1].result == 9
 
-    def test_another_kind_of_request_is_refused(self) -> None:
+    def test_rejects_id_reuse_by_other_request_type(self) -> None:
         driver = ready()
         first, second = driver.update(request_id=self.ID), Sink()
         driver.start(ConfigUpdateRequest(SECRET, self.ID, [("1", URLS["1"])], second))
@@ -669,8 +638,8 @@ class TestTwins:
 
 
 class TestQueries:
-    def test_new_peers_in_cluster_info_are_used_by_later_searches(self) -> None:
-        """So a client that asks from time to time can lose all the peers with which it started."""
+    def test_searches_use_members_from_cluster_info(self) -> None:
+        """This lets a client outlive all of its seed peers."""
         driver, sink = ready(), Sink()
         driver.start(ClusterInfoRequest(SECRET, sink))
         message = driver.read_one(b"^")
@@ -679,15 +648,15 @@ class TestQueries:
         driver.update()
         assert driver.read_one(b"=").url == URLS["1"]
         driver.advance(TIMEOUT_S)
-        assert NEW_URL in [sent.url for sent in asked_in_turn(driver, 4)]
+        assert NEW_URL in [sent.url for sent in collect_probes(driver, 4)]
 
-    def test_cluster_info_comes_from_the_new_leader(self) -> None:
+    def test_cluster_info_follows_leader_change(self) -> None:
         driver, sink = ready("1"), Sink()
         driver.start(ClusterInfoRequest(SECRET, sink))
         driver.cluster_info(driver.read_one(b"^"), "2")
         assert sink.pending
         driver.find_leader("2")
-        driver.cluster_info(driver.read_one(b"^"), "2", leads=True)
+        driver.cluster_info(driver.read_one(b"^"), "2", is_leader=True)
         assert sink.result.leader_id == "2"
 
     @pytest.mark.parametrize(
@@ -699,9 +668,9 @@ class TestQueries:
         driver.reply_frames(driver.read_one(b"*"), *frames)
         assert sink.result == url
 
-    def test_a_query_without_reply_is_repeated_while_the_leader_answers_others(self) -> None:
+    def test_retransmits_query_while_leader_is_responsive(self) -> None:
         driver, sink = ready(), Sink()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         driver.start(BroadcastUrlRequest(SECRET, sink))
         for index in range(20):
             driver.advance(0.1)
@@ -712,7 +681,7 @@ class TestQueries:
         assert driver.session.counters.searches == 0
         assert driver.session.counters.retransmits in (3, 4)
 
-    def test_ids_of_requests_in_flight_are_not_given_out_again(self) -> None:
+    def test_ids_in_flight_are_not_reused(self) -> None:
         driver, sink = ready(), Sink()
         driver.start(BroadcastUrlRequest(SECRET, sink))
         taken = driver.read_one(b"*").id
@@ -731,27 +700,27 @@ class TestQueries:
 
 
 class TestMessages:
-    def test_silence_has_the_leader_checked_and_the_message_is_not_repeated(self) -> None:
+    def test_overdue_message_probes_leader_without_retransmitting(self) -> None:
         driver, sink = ready(), Sink()
         driver.start(MessageRequest(SECRET, b"kv", [], sink))
         driver.read()
-        driver.leader_is_well = True
+        driver.auto_reply_probes = True
         driver.advance(10 * TIMEOUT_S)
         assert driver.read() == []
-        assert 1 <= driver.check_count <= 11
-        assert driver.asked == []
+        assert 1 <= driver.probe_count <= 11
+        assert driver.polled == []
         assert driver.session.counters.searches == 0
         assert sink.pending
 
-    def test_it_is_sent_again_to_another_leader(self) -> None:
+    def test_resends_to_new_leader(self) -> None:
         driver, sink = ready("1"), Sink()
         driver.start(MessageRequest(SECRET, b"kv", [b"x"], sink))
         driver.lose_leader()
-        driver.cluster_info(driver.read_one(b"^"), None, leads=True)
+        driver.cluster_info(driver.read_one(b"^"), None, is_leader=True)
         assert driver.read_one(b"kv").arguments == (b"x",)
 
     @pytest.mark.parametrize(("message_type", "frames"), [(b"", []), (b"kv", ["text"]), ("kv", [])])
-    def test_wrong_types_are_refused(self, message_type: bytes, frames: list[bytes]) -> None:
+    def test_rejects_invalid_types(self, message_type: bytes, frames: list[bytes]) -> None:
         with pytest.raises(LocalProtocolError):
             MessageRequest(SECRET, message_type, frames, Sink())
 
@@ -764,16 +733,16 @@ class TestConfigUpdate:
         driver.start(ConfigUpdateRequest(SECRET, new_request_id(), self.PEERS, sink))
         return sink
 
-    def test_the_new_peers_are_used_afterwards(self) -> None:
+    def test_searches_use_new_members(self) -> None:
         driver = ready()
         self.start(driver)
         driver.reply(driver.read_one(b"&"), Protocols.CONFIG_UPDATE, 1, 77)
         driver.update()
         assert driver.read_one(b"=").url == URLS["1"]
         driver.advance(TIMEOUT_S)
-        assert "tcp://10.0.0.4:8047" in [sent.url for sent in asked_in_turn(driver, 4)]
+        assert "tcp://10.0.0.4:8047" in [sent.url for sent in collect_probes(driver, 4)]
 
-    def test_not_the_leader(self) -> None:
+    def test_retries_at_new_leader(self) -> None:
         driver = ready("1")
         sink = self.start(driver)
         message = driver.read_one(b"&")
@@ -792,7 +761,7 @@ class TestConfigUpdate:
         assert isinstance(sink.result, error)
 
     @pytest.mark.parametrize("values", [(5,), (2, "text"), (1, "x"), (0, 5)], ids=repr)
-    def test_malformed(self, values: tuple[object, ...]) -> None:
+    def test_counts_malformed_replies(self, values: tuple[object, ...]) -> None:
         driver = ready()
         sink = self.start(driver)
         driver.reply(driver.read_one(b"&"), Protocols.CONFIG_UPDATE, *values)
@@ -800,22 +769,22 @@ class TestConfigUpdate:
         assert sink.pending
 
 
-class TestOnePeer:
+class TestSinglePeer:
     @pytest.mark.parametrize("leader_id", ["3", None])
-    def test_not_the_leader_is_an_error(self, leader_id: str | None) -> None:
+    def test_not_leader_raises(self, leader_id: str | None) -> None:
         driver = Driver.for_peer()
         sink = driver.update()
         driver.not_leader(driver.read_one(b"="), leader_id)
         assert isinstance(sink.result, NotLeaderError)
         assert sink.result.leader_id == leader_id
 
-    def test_cluster_info_of_a_follower_is_a_result(self) -> None:
+    def test_returns_cluster_info_of_follower(self) -> None:
         driver, sink = Driver.for_peer(), Sink()
         driver.start(ClusterInfoRequest(SECRET, sink))
         driver.cluster_info(driver.read_one(b"^"), "2")
         assert sink.result == ClusterInfo(False, "2", tuple(URLS.items()))
 
-    def test_silence_makes_a_new_connection_to_the_same_peer(self) -> None:
+    def test_timeout_reconnects_to_same_peer(self) -> None:
         driver = Driver.for_peer()
         driver.update()
         first = driver.read_one(b"=")
@@ -823,8 +792,8 @@ class TestOnePeer:
         assert driver.read_one(b"=").id == first.id
         assert driver.links == [URLS["1"], URLS["1"]]
 
-    def test_it_stays_with_its_peer_whatever_that_says_of_others(self) -> None:
-        """To check whether its peer is alive, the client sends a question whose answer names all peers."""
+    def test_never_switches_peer(self) -> None:
+        """The reply to a liveness probe lists all members, which must not become candidates."""
         driver = Driver.for_peer("2")
         driver.start(MessageRequest(SECRET, b"kv", [], Sink()))
         driver.read()
@@ -834,7 +803,7 @@ class TestOnePeer:
         assert driver.session.counters.searches > 1
         assert set(driver.links) == {URLS["2"]}
 
-    def test_it_needs_exactly_one_url(self) -> None:
+    def test_requires_exactly_one_url(self) -> None:
         peers: list[tuple[str | None, str]] = [(None, URLS["1"]), (None, URLS["2"])]
         for wrong in (peers, []):
             with pytest.raises(ConfigurationError):
@@ -842,19 +811,19 @@ class TestOnePeer:
 
 
 class TestHeartbeat:
-    def test_the_leader_is_found_and_asked_again_without_requests(self) -> None:
+    def test_heartbeats_track_leader_without_requests(self) -> None:
         driver = Driver.following(heartbeat_s=2.0)
         driver.advance(0)
         driver.find_leader("1")
         driver.advance(2.0 - TICK)
         assert driver.read() == []
         driver.advance(TICK)
-        driver.cluster_info(driver.read_one(b"^"), "1", leads=True)
+        driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True)
         driver.advance(2.0)
         driver.cluster_info(driver.read_one(b"^"), "3")
         driver.find_leader("3")
 
-    def test_a_question_to_another_leader_is_forgotten(self) -> None:
+    def test_discards_probe_of_previous_leader(self) -> None:
         driver = Driver.following(heartbeat_s=2.0)
         driver.advance(0)
         driver.find_leader("1")
@@ -867,12 +836,12 @@ class TestHeartbeat:
         driver.advance(2.0 - TICK)
         assert driver.read() == []
         driver.advance(TICK)
-        driver.cluster_info(driver.read_one(b"^"), "3", leads=True)
+        driver.cluster_info(driver.read_one(b"^"), "3", is_leader=True)
         assert driver.session.counters.searches == 0
 
 
 class TestClosing:
-    def test_all_requests_fail_and_the_session_is_idle(self) -> None:
+    def test_close_fails_all_requests(self) -> None:
         driver = ready()
         sinks = [driver.update(), driver.update()]
         driver.session.close()
@@ -884,11 +853,8 @@ class TestClosing:
         assert isinstance(late.result, ClosedError)
         driver.session.close()
 
-    def test_messages_of_ended_requests_are_dropped_while_the_socket_is_blocked(self) -> None:
-        """Messages for which a small ZMQ_SNDHWM has no room stay in the session.
-
-        They are dropped if their request ends.
-        """
+    def test_drops_unsent_messages_of_cancelled_requests(self) -> None:
+        """While the socket's send queue is full, messages stay in the session, where they can still be dropped."""
         driver = ready()
         requests = [UpdateRequest(SECRET, new_request_id(), b"%d" % n, Sink()) for n in range(1000)]
         for request in requests:

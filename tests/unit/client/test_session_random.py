@@ -1,4 +1,4 @@
-"""The client with peers and links that fail at random, in virtual time: nothing is lost, applied twice, or hangs."""
+"""Randomized client tests with peer and network faults, in virtual time: no loss, duplication or hang."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from zmqraft.testing.simulator.invariants import Fingerprint, fingerprints
 RUNS = range(4)
 
 
-def disturb(cluster: ClusterWithClient, rng: random.Random) -> None:
-    """Cause a random fault, or repair one."""
+def inject_fault(cluster: ClusterWithClient, rng: random.Random) -> None:
+    """Inject a random fault, or heal the cluster."""
     one = rng.choice(cluster.ids)
     match rng.randrange(8):
         case 0 if cluster.peers[one].engine is not None:
             cluster.kill(one)
         case 1:
-            cluster.partition([one])  # it may still lead, and accepts updates, but commits nothing
+            cluster.partition([one])  # an isolated leader accepts updates but cannot commit them
         case 2:
             cluster.peers[one].paused_until = cluster.now + rng.choice((0.1, 1.0, 3.0))
         case 3:
@@ -56,31 +56,31 @@ def entries_of(items: list[EntriesItem]) -> list[Fingerprint]:
 
 
 @pytest.mark.parametrize("number", RUNS)
-def test_updates_get_into_the_log_once_and_all_of_them(number: int, seed: int) -> None:
+def test_updates_commit_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"updates {seed} {number}")
     cluster = ClusterWithClient(rng.randrange(2**32))
-    lasting: list[tuple[UpdateRequest, Sink]] = []
+    unlimited: list[tuple[UpdateRequest, Sink]] = []
     others: list[tuple[UpdateRequest, Sink, bool]] = []
-    many: list[tuple[bytes, Sink]] = []
+    batched: list[tuple[bytes, Sink]] = []
     for _ in range(80):
         for _ in range(rng.choice((0, 1, 5))):
             if rng.random() < 0.3:
                 request, sink = cluster.update(deadline=cluster.now + rng.uniform(0.01, 3))
                 others.append((request, sink, rng.random() < 0.5 and cluster.session.cancel(request)))
             elif rng.random() < 0.4:
-                many += cluster.update_many(rng.randint(2, 5))
+                batched += cluster.update_many(rng.randint(2, 5))
             else:
-                lasting.append(cluster.update())
+                unlimited.append(cluster.update())
                 if rng.random() < 0.1:
-                    lasting.append(cluster.update(lasting[-1][0].id))
+                    unlimited.append(cluster.update(unlimited[-1][0].id))
         if rng.random() < 0.2:
-            disturb(cluster, rng)
+            inject_fault(cluster, rng)
         cluster.run(rng.choice((0.0, 0.01, 0.1, 0.5)))
     heal(cluster)
     cluster.run_until(lambda: cluster.session.request_count == 0, what="the end of all requests")
     indexes = cluster.invariants.indexes
-    assert [sink.result for _, sink in lasting] == [indexes[request.id] for request, _ in lasting]
-    assert [sink.result for _, sink in many] == [indexes[request_id] for request_id, _ in many]
+    assert [sink.result for _, sink in unlimited] == [indexes[request.id] for request, _ in unlimited]
+    assert [sink.result for _, sink in batched] == [indexes[request_id] for request_id, _ in batched]
     for request, sink, cancelled in others:
         if cancelled:
             assert sink.pending
@@ -91,7 +91,7 @@ def test_updates_get_into_the_log_once_and_all_of_them(number: int, seed: int) -
 
 
 @pytest.mark.parametrize("number", RUNS)
-def test_a_stream_brings_every_entry_once(number: int, seed: int) -> None:
+def test_stream_delivers_entries_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"stream {seed} {number}")
     cluster = ClusterWithClient(rng.randrange(2**32))
     for _ in range(rng.randrange(300)):
@@ -108,7 +108,7 @@ def test_a_stream_brings_every_entry_once(number: int, seed: int) -> None:
         if not sink.pending and taken == len(sink.items):
             break
         if step < 100 and rng.random() < 0.2:
-            disturb(cluster, rng)
+            inject_fault(cluster, rng)
         elif step == 100:
             heal(cluster)
         cluster.run(rng.choice((0.0, 0.01, 0.1)))
@@ -119,7 +119,7 @@ def test_a_stream_brings_every_entry_once(number: int, seed: int) -> None:
     assert sink.result is None
     entries = entries_of(sink.items)
     assert entries == cluster.invariants.committed[previous : previous + len(entries)]
-    # There may be more entries now, because there may be other leaders.
+    # The log may have grown, because each new leader appends an entry.
     assert min(length - previous, count or length) <= len(entries) <= (count or len(cluster.invariants.committed))
 
 
@@ -138,15 +138,15 @@ class _Consumer:
     def set_exception(self, exception: BaseException, /) -> None:
         raise AssertionError(exception)
 
-    def take(self, eagerness: float) -> None:
+    def take(self, probability: float) -> None:
         assert self.cluster.subscription is not None
-        while self.taken < len(self.items) and self.rng.random() < eagerness:
+        while self.taken < len(self.items) and self.rng.random() < probability:
             self.cluster.subscription.consumed(item_size(self.items[self.taken]), self.cluster.now)
             self.taken += 1
 
 
 @pytest.mark.parametrize("number", RUNS)
-def test_a_subscriber_gets_every_entry_once(number: int, seed: int) -> None:
+def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"subscriber {seed} {number}")
     cluster = ClusterWithClient(rng.randrange(2**32))
     consumer = _Consumer(cluster, rng)
@@ -159,7 +159,7 @@ def test_a_subscriber_gets_every_entry_once(number: int, seed: int) -> None:
         cluster.session,
         consumer,
         last_index=last_index,
-        silence_s=1.0,
+        idle_timeout_s=1.0,
         retry_delay_s=GRACE_S,
         buffer_size_max=size,
     )
@@ -167,7 +167,7 @@ def test_a_subscriber_gets_every_entry_once(number: int, seed: int) -> None:
         for _ in range(rng.choice((0, 1, 5))):
             cluster.update()
         if rng.random() < 0.2:
-            disturb(cluster, rng)
+            inject_fault(cluster, rng)
         cluster.run(rng.choice((0.0, 0.01, 0.1, 0.5)))
         consumer.take(0.8)
         assert sum(item_size(item) for item in consumer.items[consumer.taken : -1]) < size
@@ -178,8 +178,8 @@ def test_a_subscriber_gets_every_entry_once(number: int, seed: int) -> None:
     assert entries_of(consumer.items) == cluster.invariants.committed[last_index:]
 
 
-def test_a_lost_leader_is_replaced_for_clients_within_300_ms(seed: int) -> None:
-    """Both the election and the search of the client take a part of this time."""
+def test_median_failover_is_below_300_ms(seed: int) -> None:
+    """This includes both the election and the client's leader discovery."""
     cluster = ClusterWithClient(seed)
     times = []
     for _ in range(15):

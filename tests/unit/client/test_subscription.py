@@ -17,7 +17,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 from zmqraft.protocol.schema import Protocols
 
-SILENCE_S = 1.0
+IDLE_TIMEOUT_S = 1.0
 PUB_URL = "tcp://10.0.0.1:9047"
 LAST, MORE, SNAPSHOT = 1, 2, 3
 
@@ -26,8 +26,8 @@ def batch(first: int, last: int) -> EntryBatch:
     return EntryBatch.from_frames(first, entry_frames(first, last))
 
 
-class Follower:
-    """A subscription with its session. Its consumer takes every item at once, unless it is ``slow``."""
+class Harness:
+    """A subscription and its session. Unless ``slow`` is set, every item is consumed immediately."""
 
     def __init__(self, last_index: int = 0, *, slow: bool = False, buffer_size_max: int = 1 << 20) -> None:
         self.driver = Driver.following()
@@ -38,7 +38,7 @@ class Follower:
             self.driver.session,
             self,
             last_index=last_index,
-            silence_s=SILENCE_S,
+            idle_timeout_s=IDLE_TIMEOUT_S,
             retry_delay_s=GRACE_S,
             buffer_size_max=buffer_size_max,
         )
@@ -64,7 +64,7 @@ class Follower:
         self.driver.flush()
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, and call `tick` whenever the session or the subscription asks for it."""
+        """Advance the clock, firing the timers of the session and the subscription."""
         end = self.driver.now + seconds
         while (at := self.subscription.next_time()) is not None and at <= end:
             self.driver.advance(max(at - self.driver.now, 0))
@@ -92,12 +92,12 @@ class Follower:
         self.driver.reply(message, Protocols.REQUEST_ENTRIES, status, None, last, entry_frames(first, last))
         self.tick()
 
-    def nothing(self, message: Sent, last_applied: int) -> None:
+    def empty_reply(self, message: Sent, last_applied: int) -> None:
         self.driver.reply(message, Protocols.REQUEST_ENTRIES, LAST, None, last_applied)
         self.tick()
 
     def find_leader(self, peer_id: str = "1", url: str | None = PUB_URL) -> Sent:
-        """Answer the client's questions until it is subscribed, and return its request for entries."""
+        """Reply to the probe and the URL query, and return the RequestEntries message."""
         self.driver.find_leader(peer_id)
         fetch = None
         for message in self.read():
@@ -111,215 +111,207 @@ class Follower:
         return fetch
 
 
-def following(last_index: int = 0, *, applied: int | None = None, slow: bool = False, size: int = 1 << 20) -> Follower:
-    """Return a follower that is subscribed and has all entries."""
-    follower = Follower(last_index, slow=slow, buffer_size_max=size)
-    fetch = follower.find_leader()
-    follower.nothing(fetch, last_index if applied is None else applied)
-    rest = follower.read()
-    for message in rest:
-        follower.nothing(message, last_index)
-    return follower
+def subscribed(last_index: int = 0, *, slow: bool = False, size: int = 1 << 20) -> Harness:
+    """Return a harness whose subscription is connected and up to date."""
+    harness = Harness(last_index, slow=slow, buffer_size_max=size)
+    fetch = harness.find_leader()
+    harness.empty_reply(fetch, last_index)
+    for message in harness.read():
+        harness.empty_reply(message, last_index)
+    return harness
 
 
 class TestPublisher:
-    def test_the_leader_is_asked_where_it_publishes(self) -> None:
-        follower = Follower()
-        assert follower.subscription.url is None
-        follower.find_leader()
-        assert (follower.subscription.generation, follower.subscription.url) == (1, PUB_URL)
-        assert follower.subscription.topic == SECRET
+    def test_requests_publisher_url_from_leader(self) -> None:
+        harness = Harness()
+        assert harness.subscription.url is None
+        harness.find_leader()
+        assert (harness.subscription.generation, harness.subscription.url) == (1, PUB_URL)
+        assert harness.subscription.topic == SECRET
 
     @pytest.mark.parametrize("url", [None, "nonsense://", "tcp://*:9047"])
-    def test_without_a_url_the_log_is_fetched_from_time_to_time(self, url: str | None) -> None:
-        follower = Follower()
-        fetch = follower.find_leader(url=url)
-        follower.entries(fetch, LAST, 1, 3)
-        assert follower.subscription.url is None
+    def test_polls_log_without_publisher(self, url: str | None) -> None:
+        harness = Harness()
+        fetch = harness.find_leader(url=url)
+        harness.entries(fetch, LAST, 1, 3)
+        assert harness.subscription.url is None
         indexes = [1, 2, 3]
         for _ in range(3):
-            for message in follower.read():
-                follower.nothing(message, indexes[-1])
-            follower.advance(SILENCE_S)
+            for message in harness.read():
+                harness.empty_reply(message, indexes[-1])
+            harness.advance(IDLE_TIMEOUT_S)
             fetches = []
             for _ in range(4):
-                for message in follower.read():
+                for message in harness.read():
                     if message.type == b"^":
-                        follower.driver.cluster_info(message, "1", leads=message.url == URLS["1"])
+                        harness.driver.cluster_info(message, "1", is_leader=message.url == URLS["1"])
                     elif message.type == b"*":
-                        follower.driver.reply(message, Protocols.REQUEST_BROADCAST_URL, url or "")
+                        harness.driver.reply(message, Protocols.REQUEST_BROADCAST_URL, url or "")
                     elif message.type == b"<":
                         fetches.append(message)
-            follower.entries(fetches[-1], LAST, indexes[-1] + 1, indexes[-1] + 2)
+            harness.entries(fetches[-1], LAST, indexes[-1] + 1, indexes[-1] + 2)
             indexes += [indexes[-1] + 1, indexes[-1] + 2]
-        assert follower.indexes == indexes
+        assert harness.indexes == indexes
 
-    def test_silence_leads_to_a_new_search_and_a_new_socket(self) -> None:
-        follower = following()
-        follower.advance(SILENCE_S / 2)
-        follower.publish(0)
-        follower.advance(SILENCE_S - 0.001)
-        assert follower.driver.session.ready
-        follower.advance(0.001)
-        assert not follower.driver.session.ready
-        leader = next(peer for peer, url in URLS.items() if url == follower.driver.session.url)
-        follower.find_leader(leader, PUB_URL)
-        assert (follower.subscription.generation, follower.subscription.url) == (2, PUB_URL)
+    def test_idle_timeout_triggers_search_and_reconnect(self) -> None:
+        harness = subscribed()
+        harness.advance(IDLE_TIMEOUT_S / 2)
+        harness.publish(0)
+        harness.advance(IDLE_TIMEOUT_S - 0.001)
+        assert harness.driver.session.ready
+        harness.advance(0.001)
+        assert not harness.driver.session.ready
+        leader = next(peer for peer, url in URLS.items() if url == harness.driver.session.url)
+        harness.find_leader(leader, PUB_URL)
+        assert (harness.subscription.generation, harness.subscription.url) == (2, PUB_URL)
 
-    def test_another_leader_is_asked_for_its_url(self) -> None:
-        follower = following()
-        follower.driver.update()
-        follower.driver.not_leader(follower.driver.read_one(b"="), "3")
-        follower.driver.find_leader("3")
-        messages = {message.type: message for message in follower.read()}
+    def test_requests_url_from_new_leader(self) -> None:
+        harness = subscribed()
+        harness.driver.update()
+        harness.driver.not_leader(harness.driver.read_one(b"="), "3")
+        harness.driver.find_leader("3")
+        messages = {message.type: message for message in harness.read()}
         assert set(messages) == {b"=", b"*"}
-        follower.driver.reply(messages[b"*"], Protocols.REQUEST_BROADCAST_URL, "tcp://10.0.0.3:9047")
-        follower.tick()
-        assert (follower.subscription.generation, follower.subscription.url) == (2, "tcp://10.0.0.3:9047")
-        follower.read_one(b"<")
+        harness.driver.reply(messages[b"*"], Protocols.REQUEST_BROADCAST_URL, "tcp://10.0.0.3:9047")
+        harness.tick()
+        assert (harness.subscription.generation, harness.subscription.url) == (2, "tcp://10.0.0.3:9047")
+        harness.read_one(b"<")
 
-    def test_a_leader_that_does_not_name_its_url_is_asked_again_later(self) -> None:
-        follower = Follower()
-        follower.driver.find_leader("1")
-        asked = 0
+    def test_url_query_retries_are_rate_limited(self) -> None:
+        harness = Harness()
+        harness.driver.find_leader("1")
+        queries = 0
         for _ in range(100):
-            for message in follower.read():
+            for message in harness.read():
                 if message.type == b"^":
-                    follower.driver.cluster_info(message, "1", leads=message.url == URLS["1"])
+                    harness.driver.cluster_info(message, "1", is_leader=message.url == URLS["1"])
                 elif message.type == b"<":
-                    follower.nothing(message, 0)
-                asked += message.type == b"*"
-            follower.advance(0.1)
-        assert asked < 40
-        assert follower.error is None
+                    harness.empty_reply(message, 0)
+                queries += message.type == b"*"
+            harness.advance(0.1)
+        assert queries < 40
+        assert harness.error is None
 
-    def test_closing(self) -> None:
-        follower = following()
+    def test_close(self) -> None:
+        harness = subscribed()
         error = ClosedError("closed")
-        follower.driver.session.close(error)
-        follower.subscription.close(error)
-        assert follower.error is error
-        follower.tick()
-        assert follower.driver.read() == []
+        harness.driver.session.close(error)
+        harness.subscription.close(error)
+        assert harness.error is error
+        harness.tick()
+        assert harness.driver.read() == []
 
 
-class TestAnotherLog:
-    """A cluster that was restored or started anew may have fewer entries than its subscribers."""
+class TestRestoredCluster:
+    """A restored or recreated cluster may have fewer entries than its subscribers."""
 
     @pytest.mark.parametrize(("last_index", "is_missing"), [(99, True), (100, False)])
-    def test_entries_that_will_be_missing_are_reported(
+    def test_warns_if_log_is_shorter_than_position(
         self, last_index: int, is_missing: bool, caplog: pytest.LogCaptureFixture
     ) -> None:
-        follower = Follower(100)
-        follower.find_leader()
-        question = follower.read_one(b"%")
-        follower.driver.reply(question, Protocols.REQUEST_LOG_INFO, True, "1", 7, 1, 60, 60, last_index, 0, 0)
-        assert ["the log of the cluster ends at entry 99" in message for message in caplog.messages] == [
-            True
-        ] * is_missing
-        follower.publish(102, 101)
-        assert follower.indexes == [101, 102]
+        harness = Harness(100)
+        harness.find_leader()
+        probe = harness.read_one(b"%")
+        harness.driver.reply(probe, Protocols.REQUEST_LOG_INFO, True, "1", 7, 1, 60, 60, last_index, 0, 0)
+        warnings = ["the log of the cluster ends at entry 99" in message for message in caplog.messages]
+        assert warnings == [True] * is_missing
+        harness.publish(102, 101)
+        assert harness.indexes == [101, 102]
 
 
 class TestEvents:
     def test_fresh_and_stale(self) -> None:
-        follower, events = Follower(), []
+        harness, events = Harness(), []
         for name in ("fresh", "stale", "timeout"):
-            follower.subscription.on(name, lambda *values, name=name: events.append((name, *values)))
-        fetch = follower.find_leader()
-        assert (events, follower.subscription.is_fresh) == ([], False)
-        follower.entries(fetch, LAST, 1, 3)
-        assert (events, follower.subscription.is_fresh) == ([("fresh",)], True)
-        follower.publish(4, 4)
-        follower.publish(6, 6)  # the message with entry 5 was lost
+            harness.subscription.on(name, lambda *values, name=name: events.append((name, *values)))
+        fetch = harness.find_leader()
+        assert (events, harness.subscription.is_fresh) == ([], False)
+        harness.entries(fetch, LAST, 1, 3)
+        assert (events, harness.subscription.is_fresh) == ([("fresh",)], True)
+        harness.publish(4, 4)
+        harness.publish(6, 6)  # the message with entry 5 was lost
         assert events[1:] == [("stale", 6)]
-        follower.entries(follower.read_one(b"<"), LAST, 5, 5)
+        harness.entries(harness.read_one(b"<"), LAST, 5, 5)
         assert events[2:] == [("fresh",)]
-        follower.advance(SILENCE_S)
+        harness.advance(IDLE_TIMEOUT_S)
         assert events[3:] == [("timeout",), ("stale", 6)]
 
-    def test_a_subscriber_that_has_to_poll_is_fresh_after_each_fetch(self) -> None:
-        follower = Follower()
-        fetch = follower.find_leader(url=None)
-        assert not follower.subscription.is_fresh
-        follower.entries(fetch, LAST, 1, 3)
-        assert follower.subscription.is_fresh
-        follower.advance(SILENCE_S)
-        assert follower.subscription.is_fresh
+    def test_polling_subscriber_is_fresh_after_fetch(self) -> None:
+        harness = Harness()
+        fetch = harness.find_leader(url=None)
+        assert not harness.subscription.is_fresh
+        harness.entries(fetch, LAST, 1, 3)
+        assert harness.subscription.is_fresh
+        harness.advance(IDLE_TIMEOUT_S)
+        assert harness.subscription.is_fresh
 
-    def test_pulses_have_the_arguments_of_zmq_raft(self) -> None:
-        follower, pulses = following(), []
-        follower.subscription.once("pulse", lambda *values: pulses.append(values))
-        follower.publish(2, 1)
-        follower.publish(2)
+    def test_pulse_arguments_match_zmq_raft(self) -> None:
+        harness, pulses = subscribed(), []
+        harness.subscription.once("pulse", lambda *values: pulses.append(values))
+        harness.publish(2, 1)
+        harness.publish(2)
         assert pulses == [(2, 1, batch(1, 2))]
-        assert follower.indexes == [1, 2]
+        assert harness.indexes == [1, 2]
 
 
 class TestOrder:
-    def test_a_fetch_stops_when_it_meets_published_entries(self) -> None:
-        follower = Follower()
-        fetch = follower.find_leader()
-        follower.publish(9, 5)
-        follower.entries(fetch, MORE, 1, 4)
-        assert follower.indexes == list(range(1, 10))
-        stop = follower.read()[-1]
+    def test_fetch_stops_at_published_entries(self) -> None:
+        harness = Harness()
+        fetch = harness.find_leader()
+        harness.publish(9, 5)
+        harness.entries(fetch, MORE, 1, 4)
+        assert harness.indexes == list(range(1, 10))
+        stop = harness.read()[-1]
         assert stop.id == fetch.id
         assert stop.arguments[-1] == b"\x00"
-        assert follower.driver.session.request_count == 0
+        assert harness.driver.session.request_count == 0
 
-    def test_a_heartbeat_reveals_a_lost_message(self) -> None:
-        follower = following()
-        follower.publish(3)
-        follower.entries(follower.read_one(b"<"), LAST, 1, 3)
-        assert follower.indexes == [1, 2, 3]
+    def test_heartbeat_with_new_index_fetches_immediately(self) -> None:
+        harness = subscribed()
+        harness.publish(5)
+        harness.empty_reply(harness.read_one(b"<"), 0)
+        assert harness.read() == []
+        harness.publish(6)
+        harness.entries(harness.read_one(b"<"), LAST, 1, 6)
+        assert harness.indexes == list(range(1, 7))
 
-    def test_news_of_an_entry_starts_a_fetch_at_once(self) -> None:
-        follower = following()
-        follower.publish(5)
-        follower.nothing(follower.read_one(b"<"), 0)
-        assert follower.read() == []
-        follower.publish(6)
-        follower.entries(follower.read_one(b"<"), LAST, 1, 6)
-        assert follower.indexes == list(range(1, 7))
-
-    def test_an_empty_fetch_is_not_repeated_at_once(self) -> None:
-        follower = following()
-        follower.publish(5)
+    def test_empty_fetches_are_rate_limited(self) -> None:
+        harness = subscribed()
+        harness.publish(5)
         fetches = 0
         for _ in range(100):
-            for message in follower.read():
+            for message in harness.read():
                 if message.type == b"<":
                     fetches += 1
-                    follower.nothing(message, 0)
-            follower.publish(5)
-            follower.advance(0.01)
+                    harness.empty_reply(message, 0)
+            harness.publish(5)
+            harness.advance(0.01)
         assert 2 <= fetches <= 1.0 / GRACE_S + 2
 
-    def test_a_fetch_out_of_order_starts_again(self) -> None:
-        follower = following()
-        follower.publish(5)
-        follower.entries(follower.read_one(b"<"), LAST, 3, 5)
-        assert follower.indexes == []
-        stop = follower.read_one(b"<")
+    def test_out_of_order_fetch_restarts(self) -> None:
+        harness = subscribed()
+        harness.publish(5)
+        harness.entries(harness.read_one(b"<"), LAST, 3, 5)
+        assert harness.indexes == []
+        stop = harness.read_one(b"<")
         assert stop.arguments[-1] == b"\x00"
-        follower.advance(GRACE_S)
-        follower.entries(follower.read_one(b"<"), LAST, 1, 5)
-        assert follower.indexes == [1, 2, 3, 4, 5]
+        harness.advance(GRACE_S)
+        harness.entries(harness.read_one(b"<"), LAST, 1, 5)
+        assert harness.indexes == [1, 2, 3, 4, 5]
 
-    def test_a_snapshot_comes_first_if_the_log_starts_later(self) -> None:
-        follower = Follower()
-        fetch = follower.find_leader()
-        follower.publish(102, 102)
+    def test_snapshot_precedes_entries_after_compaction(self) -> None:
+        harness = Harness()
+        fetch = harness.find_leader()
+        harness.publish(102, 102)
         reply = Protocols.REQUEST_ENTRIES
-        follower.driver.reply(fetch, reply, SNAPSHOT, [0, 8, 1], 100, [b"abcd"])
-        follower.tick()
-        follower.driver.reply(fetch, reply, SNAPSHOT, [4, 8, 1], 100, [b"efgh"])
-        follower.entries(fetch, LAST, 101, 101)
-        first, second, *_ = follower.items
+        harness.driver.reply(fetch, reply, SNAPSHOT, [0, 8, 1], 100, [b"abcd"])
+        harness.tick()
+        harness.driver.reply(fetch, reply, SNAPSHOT, [4, 8, 1], 100, [b"efgh"])
+        harness.entries(fetch, LAST, 101, 101)
+        first, second, *_ = harness.items
         assert first == SnapshotChunk(100, 1, 0, 8, b"abcd")
         assert second == SnapshotChunk(100, 1, 4, 8, b"efgh")
-        assert follower.indexes == [101, 102]
+        assert harness.indexes == [101, 102]
 
     @pytest.mark.parametrize(
         "message",
@@ -334,57 +326,57 @@ class TestOrder:
         ],
         ids=repr,
     )
-    def test_malformed_and_foreign_messages_are_dropped_and_counted(self, message: list[bytes]) -> None:
-        """A SUB socket also receives messages of a cluster whose secret begins with ours."""
-        follower = following()
-        follower.subscription.receive(message, follower.driver.now)
-        follower.tick()
-        assert follower.subscription.malformed_messages == 1
-        assert follower.items == []
-        follower.publish(1, 1)
-        assert follower.indexes == [1]
+    def test_drops_malformed_and_other_cluster_messages(self, message: list[bytes]) -> None:
+        """SUB sockets match by prefix, so they also receive messages from a cluster with a longer secret."""
+        harness = subscribed()
+        harness.subscription.receive(message, harness.driver.now)
+        harness.tick()
+        assert harness.subscription.malformed_messages == 1
+        assert harness.items == []
+        harness.publish(1, 1)
+        assert harness.indexes == [1]
 
 
 class TestSlowConsumer:
-    def test_the_buffer_is_limited_and_dropped_entries_are_fetched(self) -> None:
-        follower = following(slow=True, size=4 * item_size(batch(1, 1)))
+    def test_buffer_is_bounded_and_dropped_entries_are_fetched(self) -> None:
+        harness = subscribed(slow=True, size=4 * item_size(batch(1, 1)))
         for index in range(1, 21):
-            follower.publish(index, index)
-        given = len(follower.items)
-        assert given == 4
-        waiting = list(follower.items)
+            harness.publish(index, index)
+        delivered = len(harness.items)
+        assert delivered == 4
+        waiting = list(harness.items)
         for _ in range(200):
-            if len(follower.indexes) == 20 and not waiting:
+            if len(harness.indexes) == 20 and not waiting:
                 break
             if waiting:
-                follower.take(waiting.pop(0))
-            before = len(follower.items)
-            for message in follower.read():
+                harness.take(waiting.pop(0))
+            before = len(harness.items)
+            for message in harness.read():
                 assert message.type == b"<"
-                if message.arguments[-1] != b"\x00" and follower.subscription.position < 20:
+                if message.arguments[-1] != b"\x00" and harness.subscription.position < 20:
                     first = int.from_bytes(message.arguments[0], "little") + 1
-                    follower.entries(message, MORE if first < 20 else LAST, first, first)
-            waiting += follower.items[before:]
+                    harness.entries(message, MORE if first < 20 else LAST, first, first)
+            waiting += harness.items[before:]
             assert len(waiting) <= 6
-        assert follower.indexes == list(range(1, 21))
+        assert harness.indexes == list(range(1, 21))
 
-    def test_a_stream_waits_for_the_consumer(self) -> None:
-        follower = Follower(slow=True, buffer_size_max=2 * item_size(batch(1, 1)))
-        fetch = follower.find_leader()
+    def test_fetch_applies_backpressure(self) -> None:
+        harness = Harness(slow=True, buffer_size_max=2 * item_size(batch(1, 1)))
+        fetch = harness.find_leader()
         for index in range(1, 6):
-            follower.entries(fetch, MORE, index, index)
-        assert len(follower.items) == 2
-        assert sum(message.type == b"<" for message in follower.read()) == 2
-        follower.take(follower.items[0])
-        follower.tick()
-        assert follower.indexes == [1, 2, 3]
-        follower.read_one(b"<")
+            harness.entries(fetch, MORE, index, index)
+        assert len(harness.items) == 2
+        assert sum(message.type == b"<" for message in harness.read()) == 2
+        harness.take(harness.items[0])
+        harness.tick()
+        assert harness.indexes == [1, 2, 3]
+        harness.read_one(b"<")
 
 
 class TestSplicer:
     @given(seed=st.integers(0, 2**32), size_max=st.sampled_from([1, 200, 10_000]))
-    def test_random_messages_result_in_the_whole_log(self, seed: int, size_max: int) -> None:
-        """Published messages are lost, repeated and cut at random, and requests for missing entries end anywhere."""
+    def test_random_messages_yield_contiguous_log(self, seed: int, size_max: int) -> None:
+        """Published batches are randomly lost, duplicated and split, and fetches end at random indexes."""
         rng = random.Random(seed)
         splicer = Splicer(0, size_max)
         out: list[int] = []
@@ -398,12 +390,12 @@ class TestSplicer:
                 out += [entry.index for entry in fetched] if isinstance(fetched, EntryBatch) else []
             while rng.random() < 0.8 and (taken := splicer.take()) is not None:
                 out += [entry.index for entry in taken]
-            assert splicer._aside_size == sum(kept.size for kept in splicer._aside)
-            assert len(splicer._aside) <= 1 or splicer._aside_size <= size_max
+            assert splicer._buffered_size == sum(kept.size for kept in splicer._buffered)
+            assert len(splicer._buffered) <= 1 or splicer._buffered_size <= size_max
         assert out == list(range(1, len(out) + 1))
         assert splicer.position == len(out)
 
-    def test_a_gap_in_fetched_entries_is_dropped(self) -> None:
+    def test_drops_fetched_entries_after_gap(self) -> None:
         splicer = Splicer(0, 1000)
         assert splicer.fetched(batch(2, 3)) is None
         assert splicer.position == 0
@@ -421,7 +413,7 @@ class TestPeerBroadcast:
             def set_exception(self, exception: BaseException, /) -> None:
                 raise AssertionError(exception)
 
-        broadcast = PeerBroadcast(driver.session, Sink(), silence_s=5.0, buffer_size_max=size)
+        broadcast = PeerBroadcast(driver.session, Sink(), idle_timeout_s=5.0, buffer_size_max=size)
         broadcast.tick(driver.now)
         driver.reply(driver.read_one(b"*"), Protocols.REQUEST_BROADCAST_URL, PUB_URL)
         broadcast.tick(driver.now)
@@ -430,7 +422,7 @@ class TestPeerBroadcast:
     def message(self, last_applied: int, *frames: bytes) -> list[bytes]:
         return Protocols.STATE_BROADCAST.encode_request(SECRET, 7, last_applied, list(frames))
 
-    def test_messages_are_returned_unchanged(self) -> None:
+    def test_delivers_messages_unchanged(self) -> None:
         driver, broadcast, items = self.make()
         assert (broadcast.generation, broadcast.url) == (1, PUB_URL)
         broadcast.receive(self.message(3, *entry_frames(2, 3)), driver.now)
@@ -441,7 +433,7 @@ class TestPeerBroadcast:
         assert items[0][2] == batch(2, 3)
         assert broadcast.malformed_messages == 1
 
-    def test_a_slow_consumer_pauses_it(self) -> None:
+    def test_slow_consumer_pauses_feed(self) -> None:
         driver, broadcast, items = self.make(size=500)
         while not broadcast.paused:
             broadcast.receive(self.message(1, *entry_frames(1, 1)), driver.now)
@@ -449,7 +441,7 @@ class TestPeerBroadcast:
         broadcast.consumed(400, driver.now)
         assert not broadcast.paused
 
-    def test_a_callback_for_pulses_gets_the_messages(self) -> None:
+    def test_pulse_callback_replaces_sink(self) -> None:
         driver, broadcast, items = self.make()
         pulses: list[tuple[int, int, EntryBatch]] = []
         callback = broadcast.on("pulse", lambda *values: pulses.append(values))
@@ -460,7 +452,7 @@ class TestPeerBroadcast:
         assert [last for _, last, _ in items] == [9]
 
     @pytest.mark.parametrize(("url", "generation"), [(PUB_URL, 1), ("tcp://10.0.0.1:9999", 2), ("", 1)])
-    def test_after_silence_it_is_asked_for_its_url_again(self, url: str, generation: int) -> None:
+    def test_requests_url_again_after_idle_timeout(self, url: str, generation: int) -> None:
         driver, broadcast, _ = self.make()
         driver.advance(4.9)
         broadcast.tick(driver.now)

@@ -1,4 +1,4 @@
-"""What the blocking and the asyncio clients share: everything but the waiting."""
+"""Base classes with the logic that the blocking and asyncio clients share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, Unpack, cast
 
 from zmqraft.client.arguments import (
     Bytes,
@@ -31,35 +31,32 @@ from zmqraft.errors import ClosedError, ConfigurationError, LocalProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.frames import encode_request_id
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-#: A peer that does not lead publishes nothing. After this time, a subscriber asks it for its url again.
-_PEER_SILENCE_S = 5.0
-#: A client asks the leader this often who the members are. Those that it knew may all leave.
+#: Only the leader publishes. After this many idle seconds, a single-peer subscriber requests the URL again.
+_PEER_IDLE_TIMEOUT_S = 5.0
+#: Interval between membership refreshes, in seconds. Without them, all known peers could be replaced unnoticed.
 _MEMBERS_INTERVAL_S = 10.0
 
 _T = TypeVar("_T")
 
 
 class PendingRequest:
-    """What the futures of both kinds of clients have in common. A future is the sink of its request."""
+    """Mixin for the futures of both kinds of client. A future is the sink of its request."""
 
-    #: Reset when the request ends, so that a future that is kept does not keep them in memory. An update has no request
-    #: before it is sent, and may share it with others.
+    #: Cleared on completion, so that a retained future does not keep them alive. An update has no request until it is
+    #: sent, and shares one with the rest of its batch.
     _client: ClientBase | None = None
     _request: Request | None = None
-    #: What this adds to the updates in flight, in bytes.
+    #: Bytes counted against the in-flight limit.
     _size = 0
 
     def ended(self) -> None:
-        """Forget the request, which is no longer under way. Called where the session runs."""
+        """Detach from the finished request and release its capacity. Runs in the driver's thread."""
         client, self._client, self._request = self._client, None, None
         if client is not None and self._size:
             client._limit.release(self._size)
 
     def cancelled_by_caller(self) -> None:
-        """Cancel the request, unless it has ended."""
+        """Cancel the request, unless it has finished."""
         if (client := self._client) is not None:
             client._driver.call_if_open(self._cancel)
 
@@ -71,7 +68,7 @@ class PendingRequest:
 
 
 class _Futures:
-    """The sink of updates that are sent together, each with its future."""
+    """The sink of a batch in which each update has its own future."""
 
     def __init__(self, futures: Sequence[Any]) -> None:
         self._futures = futures
@@ -81,17 +78,17 @@ class _Futures:
             future._request = request
 
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
-        wanted = []
+        pending = []
         for future, request in zip(self._futures, requests, strict=True):
             if future._client is not None:
                 future._request, request.sink = request, future
-                wanted.append(request)
-        return wanted
+                pending.append(request)
+        return pending
 
     def set_result(self, result: int, /) -> None:
         client, size, count = None, 0, 0
         for index, future in enumerate(self._futures, result - len(self._futures) + 1):
-            if future._client is not None:  # it was not cancelled
+            if future._client is not None:  # not cancelled
                 client, size, count = future._client, size + future._size, count + 1
                 future._client = future._request = None
                 future.resolve(index)
@@ -105,10 +102,10 @@ class _Futures:
 
 
 class _FutureQueue(UpdateQueue):
-    """The updates that have futures."""
+    """Batches the updates that have futures."""
 
     def _take(self) -> list[Update]:
-        # Those that were cancelled meanwhile have no client any more.
+        # A future that was cancelled in the meantime has no client.
         return [update for update in super()._take() if update[3]._client is not None]
 
     def sink_for(self, updates: Sequence[Update]) -> _Futures:
@@ -116,21 +113,14 @@ class _FutureQueue(UpdateQueue):
 
 
 class ClientBase:
-    """A session with its driver, and the requests that the clients send."""
+    """Owns a session and its driver. `zmqraft.client.ZmqRaftClient` documents the arguments."""
 
-    #: The class that differs between blocking and asyncio clients.
+    #: `IoThread` for blocking clients, `LoopDriver` for asyncio.
     _driver_type: ClassVar[type[Driver]]
     _follows_leader: ClassVar[bool] = False
     _closed = True
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
-        """``urls`` are the urls of some peers: one, several, (id, url) pairs, or a dictionary of urls by id. The client
-        finds the others by itself.
-
-        A url is ``host``, ``host:port`` or ``tcp://host:port``. The default port is 8047. A client of a single peer
-        takes only one. The keyword arguments are the fields of `ClientOptions`, and change ``options`` if both are
-        given. Raises ConfigurationError. An asyncio client raises RuntimeError if no event loop is running.
-        """
         self._options = options = dataclasses.replace(options or ClientOptions(), **keywords)
         self._secret = options.secret_bytes
         self._session = ClientSession(
@@ -149,19 +139,26 @@ class ClientBase:
 
     @property
     def counters(self) -> SessionCounters:
-        """What has happened so far: dropped replies, repeated requests, searches for the leader."""
+        """A copy of the client's statistics, such as retransmits and leader searches."""
         return dataclasses.replace(self._session.counters)
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called."""
+        """Whether `close` has been called."""
         return self._closed
 
     def set_urls(self, urls: Urls) -> None:
-        """Replace the urls that were passed to the client, and forget the peers that it has found by itself.
+        """Replace the seed URLs, and discard all discovered peers.
 
-        If the client is connected to another peer, it leaves it, and repeats pending requests at the new ones. Raises
-        ConfigurationError and ClosedError.
+        If the client is connected to a peer that is not in ``urls``, it disconnects and retries pending requests with
+        the new peers.
+
+        Args:
+            urls: The new URLs, in any form that the constructor accepts.
+
+        Raises:
+            ConfigurationError: A URL is invalid.
+            ClosedError: The client is closed.
         """
         peers = parse_urls(urls, self._options)
         self._session.check_seeds(peers)
@@ -173,17 +170,13 @@ class ClientBase:
         self._driver.close()
 
     def _deadline(self, timeout: float | None) -> float:
-        if timeout is not None:
-            return deadline_after(timeout, self._driver.now())
-        default_s = self._options.timeout
-        return math.inf if default_s is None else deadline_after(default_s, self._driver.now())
+        if timeout is None:
+            timeout = self._options.timeout
+        return math.inf if timeout is None else deadline_after(timeout, self._driver.now())
 
-    def _ask(self, request: Request, timeout: float | None) -> Any:
+    def _send(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""
         request.deadline = self._deadline(timeout)
-        return self._start(request)
-
-    def _start(self, request: Request) -> Any:
         future = self._driver.new_future()
         future._client, future._request, request.sink = self, request, cast(Any, future)
         try:
@@ -194,20 +187,20 @@ class ClientBase:
         return future
 
     def _new_update(self, request_id: bytes | None, data: object, timeout: float | None) -> Update:
-        """Raises LocalProtocolError if the data is not bytes, empty or too large, or the id does not have 12 bytes."""
+        """Validate an update. Raises LocalProtocolError if the data or the request id is invalid."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise LocalProtocolError(f"the data of an update must be bytes, not {type(data).__name__}")
         content = bytes(data)
         if not content:
-            raise LocalProtocolError("the update is empty, and peers ignore those: send at least one byte")
+            raise LocalProtocolError("the update is empty: send at least one byte, because peers ignore empty updates")
         if len(content) > self._options.data_size_max:
             raise LocalProtocolError(
-                f"the update has {len(content)} bytes, but this client sends at most {self._options.data_size_max}"
+                f"the update has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
             )
         return encode_request_id(request_id) if request_id else None, content, self._deadline(timeout), None
 
     async def _submit(self, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
-        """Wait until there is room for an update, send it, and return a future of its index."""
+        """Wait for in-flight capacity, send an update, and return a future of its index."""
         request_id, content, deadline, _ = self._new_update(request_id, data, timeout)
         size = len(content)
         if not self._limit.take(size):
@@ -254,7 +247,7 @@ class ClientBase:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
         finally:  # even if warnings are turned into errors
             driver = self._driver
-            driver.call_from_collector(lambda _: driver.close())
+            driver.call_from_finalizer(lambda _: driver.close())
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"of {self._session.url or 'no peer yet'}"
@@ -262,44 +255,60 @@ class ClientBase:
 
 
 class ClusterClientBase(ClientBase):
-    """What both `ZmqRaftClient` have in common."""
+    """Base class of the blocking and asyncio `ZmqRaftClient`."""
 
     _follows_leader = True
 
     @property
     def leader_url(self) -> str | None:
-        """The url of the leader, or None while it is not known."""
+        """The URL of the leader, or None while it is unknown."""
         return self._session.url if self._session.ready else None
 
     def add_urls(self, urls: Urls) -> None:
-        """Add peers to those that were passed to the client. Raises ConfigurationError and ClosedError."""
+        """Add seed URLs for leader discovery.
+
+        Args:
+            urls: The additional URLs, in any form that the constructor accepts.
+
+        Raises:
+            ConfigurationError: A URL is invalid.
+            ClosedError: The client is closed.
+        """
         peers = parse_urls(urls, self._options)
         self._driver.call(lambda _: self._session.add_seeds(peers))
 
 
 class _Subscriber(ClientBase):
-    """Emits events. Callbacks run where the client does: in its thread or in the event loop."""
+    """Base class of subscribers. Event callbacks run in the client's I/O thread or event loop."""
 
     _feed: Feed
 
     def on(self, event: str, callback: Callable[..., object]) -> Callable[..., object]:
-        """Call ``callback`` with the event's values each time it is emitted. Return the callback, for `off`."""
+        """Register a callback for an event.
+
+        Args:
+            event: The name of the event. The class documentation lists the events.
+            callback: Called with the event's arguments each time it is emitted. It must not block.
+
+        Returns:
+            The callback, for use with `off`.
+        """
         return self._feed.on(event, callback)
 
     def once(self, event: str, callback: Callable[..., object]) -> Callable[..., object]:
-        """Call ``callback`` only the next time that the event is emitted. Return what to pass to `off`."""
+        """Register a callback like `on`, but for one call only. Return the handle to pass to `off`."""
         return self._feed.once(event, callback)
 
     def off(self, event: str, callback: Callable[..., object]) -> None:
-        """Stop calling ``callback``. Does nothing if it is not registered."""
+        """Unregister a callback. Does nothing if it is not registered."""
         self._feed.off(event, callback)
 
-    def _follow(self, queue: FeedQueue[Any], feed: Feed) -> None:
+    def _attach(self, queue: FeedQueue[Any], feed: Feed) -> None:
         self._feed = queue.feed = feed
-        self._driver.follow(feed)
+        self._driver.attach(feed)
 
     async def _unless_closed(self, reading: Awaitable[_T]) -> _T:
-        """End an iteration when the subscriber is closed. Its other methods raise ClosedError then."""
+        """Return the result of a read, but end the iteration instead of raising ClosedError after `close`."""
         try:
             return await reading
         except ClosedError:
@@ -309,7 +318,7 @@ class _Subscriber(ClientBase):
 
 
 class SubscriberBase(_Subscriber):
-    """What both `ZmqRaftSubscriber` have in common."""
+    """Base class of the blocking and asyncio `ZmqRaftSubscriber`."""
 
     _feed: Subscription
 
@@ -322,13 +331,6 @@ class SubscriberBase(_Subscriber):
         consumer: str | None = None,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
-        """``last_index`` is the index of the last entry that you already have.
-
-        With the name of a ``consumer``, the cluster keeps the entries that you have not reported with `done`, even
-        while your program does not run.
-
-        For the other arguments, see `ZmqRaftClient`.
-        """
         check_integer("last_index", last_index, 0)
         super().__init__(urls, options, **keywords)
         options = self._options
@@ -338,51 +340,56 @@ class SubscriberBase(_Subscriber):
             self._session,
             queue,
             last_index=last_index,
-            silence_s=options.broadcast_timeout,
+            idle_timeout_s=options.broadcast_timeout,
             retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,
             consumer=consumer,
         )
-        self._follow(queue, feed)
+        self._attach(queue, feed)
 
     def done(self, index: int) -> None:
-        """Note that this consumer does not need the entries up to ``index`` any more. The cluster hears of it soon.
+        """Mark entries as processed by this consumer, which allows the cluster to compact them.
 
-        Raises ConfigurationError if the subscriber has no name as a consumer.
+        This does not block. Progress is reported to the cluster in the background, at most every 10 seconds.
+
+        Args:
+            index: The index of the last processed entry.
+
+        Raises:
+            ConfigurationError: The subscriber was created without ``consumer``.
         """
         check_integer("index", index, 0)
-        if not self._feed.is_consumer:
+        if self._feed.consumer is None:
             raise ConfigurationError(
-                "this subscriber is not a consumer, so the cluster keeps no entries for it: pass consumer=, a name"
+                "this subscriber is not a consumer, so the cluster retains no entries for it: pass consumer=NAME"
             )
         self._feed.done_index = index
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry that was returned, or of a snapshot whose last chunk was returned."""
+        """The index of the last entry returned, or of the snapshot once its last chunk has been returned."""
         return self._reader.last_index
 
     @property
     def last_update_log_index(self) -> int:
-        """The highest index of an update that was made through this subscriber, or 0.
+        """The highest index of an update made through this subscriber, or 0.
 
-        When `last_index` has reached it, the caller has seen all of its own updates.
+        Once `last_index` reaches it, the caller has read all of its own writes.
         """
         return self._session.last_update_index
 
     @property
     def is_fresh(self) -> bool:
-        """Whether everything that the cluster is known to have applied was returned."""
+        """Whether every entry that the cluster is known to have applied has been returned."""
         return self._feed.is_fresh and self.last_index >= self._feed.position
 
 
 class PeerSubBase(_Subscriber):
-    """What both `ZmqRaftPeerSub` have in common."""
+    """Base class of the blocking and asyncio `ZmqRaftPeerSub`."""
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
-        """Take the same arguments as `ZmqRaftPeerClient`."""
         super().__init__(urls, options, **keywords)
         size_max = self._options.buffer_size_max
         self._queue: FeedQueue[Broadcast] = FeedQueue(self._driver, broadcast_size, size_max)
-        feed = PeerBroadcast(self._session, self._queue, silence_s=_PEER_SILENCE_S, buffer_size_max=size_max)
-        self._follow(self._queue, feed)
+        feed = PeerBroadcast(self._session, self._queue, idle_timeout_s=_PEER_IDLE_TIMEOUT_S, buffer_size_max=size_max)
+        self._attach(self._queue, feed)

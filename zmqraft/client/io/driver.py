@@ -1,7 +1,7 @@
-"""Drives the session and the sockets of a client.
+"""Connects a client session to its sockets.
 
-`Driver` does everything except waiting for sockets. `IoThread` does that in a thread, for blocking clients, and
-`zmqraft.asyncio.loop_driver.LoopDriver` in an event loop.
+`Driver` implements everything except polling. `IoThread` polls in a thread for blocking clients, and
+`zmqraft.asyncio.loop_driver.LoopDriver` in an event loop. "The driver's thread" means either of them.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from zmqraft.protocol.outgoing import Failure, set_options
 
 _log = logging.getLogger("zmqraft.client")
 
-#: How many messages are taken from a socket before the others get their turn.
+#: Maximum number of messages read from one socket per iteration, so that the other sockets do not starve.
 _ITERATION_MESSAGES_MAX = 500
-#: How many published messages can wait in the socket for a slow consumer. Further ones are lost.
+#: Receive high-water mark of the SUB socket. With a slow consumer, further messages are dropped.
 _PUBLISHED_MAX = 1000
-#: The kernel is asked at most this often whether bytes are moving, in seconds.
+#: Minimum interval between queries of the kernel's transfer counters, in seconds.
 _PROGRESS_INTERVAL_S = 0.02
-#: Room in the receive queue, in addition to two replies for each update in flight.
+#: Capacity of the receive queue, in addition to two replies per update in flight.
 _RECEIVE_QUEUE_MIN = 1000
 
-# Plain integers: the operators of pyzmq's enumerations are slow.
+# Plain integers, because operators on pyzmq's enums are slow.
 _READABLE = int(zmq.POLLIN)
 _WRITABLE = int(zmq.POLLOUT)
 
-#: A function that runs where the session does, and gets the current time.
+#: A function that runs in the driver's thread and receives the current time.
 Command: TypeAlias = Callable[[float], object]
 
 
@@ -47,28 +47,22 @@ class Signal(Protocol):
     """Wakes one waiting thread or coroutine."""
 
     def set(self) -> None:
-        """End the current wait, or the next one if nobody waits now."""
+        """End the current wait, or the next one if there is no waiter."""
 
     async def wait(self, deadline: float = math.inf) -> bool:
-        """Wait for `set`. Return False if the deadline passes first.
-
-        The condition may still not hold afterwards, so check it in a loop.
-        """
+        """Return True once `set` is called, or False at the deadline. Wakeups may be spurious, so wait in a loop."""
 
 
 class Driver(ABC):
-    """The session and its sockets.
-
-    Clients use only the methods in the first section.
-    """
+    """Owns the sockets of a session. Clients use only the methods in the first section."""
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
-        #: The session's connection, and the one to the publisher.
+        #: The connection for requests, and the connection to the publisher.
         self.dealer: ZmqSocketBase | None = None
         self.subscriber: ZmqSocketBase | None = None
-        #: One for each of ``session.others``, starting with the one that gets the next request.
+        #: One connection per URL in ``session.others``, in round-robin order.
         self.others: list[ZmqSocketBase] = []
-        #: Whether the DEALER had no room for the next message.
+        #: Whether the DEALER's send queue is full.
         self.blocked = False
         self._session = session
         self._feed: Feed | None = None
@@ -86,7 +80,7 @@ class Driver(ABC):
         self._reported: set[tuple[str, Failure]] = set()
         session.diagnose = self._diagnose
         if options.socket_options:
-            with self._context.socket(zmq.DEALER) as trial:  # if an option is wrong, raise an error here
+            with self._context.socket(zmq.DEALER) as trial:  # report invalid options in the constructor
                 set_options(trial, options.socket_options)
 
     # --- for clients ------------------------------------------------------------------------------------------------
@@ -97,26 +91,26 @@ class Driver(ABC):
 
     @abstractmethod
     def call(self, command: Command) -> None:
-        """Run ``command`` where the session runs, now or soon. Raises ClosedError after `close`."""
+        """Run ``command`` in the driver's thread, immediately or soon. Raises ClosedError after `close`."""
 
     @abstractmethod
     def call_soon(self, command: Command) -> None:
-        """Do the same as `call`, but not before the next turn, so that more can be done at once."""
+        """Like `call`, but defer the command to the next iteration, so that work can be batched."""
 
-    def hurry(self) -> None:
-        """Do what was left for the next turn now, and send the messages, if that helps the peers to begin earlier."""
+    def flush_early(self) -> None:
+        """Run deferred commands and send their messages now, if that lets the leader start sooner."""
 
     def call_if_open(self, command: Command) -> None:
-        """Do the same as `call`, but nothing after `close`, because then all requests have ended."""
+        """Like `call`, but do nothing after `close`, when all requests have already finished."""
         with contextlib.suppress(ClosedError):
             self.call(command)
 
-    def call_from_collector(self, command: Command) -> None:
-        """Do the same as `call_if_open` for ``__del__``, which the garbage collector may call in any thread."""
+    def call_from_finalizer(self, command: Command) -> None:
+        """Like `call_if_open`, but safe in ``__del__``, which may run in any thread."""
         self.call_if_open(command)
 
-    def follow(self, feed: Feed) -> None:
-        """Drive the feed of a subscriber, too."""
+    def attach(self, feed: Feed) -> None:
+        """Start driving a subscriber's feed."""
 
         def start(_now: float) -> None:
             self._feed = feed
@@ -129,12 +123,12 @@ class Driver(ABC):
             feed.close(error)
 
     def can_wait(self) -> bool:
-        """Return whether the caller may wait. Callbacks of futures in the I/O thread must not."""
+        """Return whether the caller may block. Future callbacks in the I/O thread may not."""
         return True
 
     @abstractmethod
     def new_future(self) -> Any:
-        """Return a future for the outcome of a request, which is a `PendingRequest` too."""
+        """Return a new future that is also a `PendingRequest`."""
 
     @abstractmethod
     def new_signal(self) -> Signal:
@@ -142,28 +136,28 @@ class Driver(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the sockets, and fail pending requests with ClosedError. May be called twice."""
+        """Close the sockets, and fail pending requests with ClosedError. Idempotent."""
 
-    # --- for subclasses, which wait for the sockets -----------------------------------------------------------------
+    # --- for subclasses, which poll the sockets ---------------------------------------------------------------------
 
     @abstractmethod
     def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
-        """Start to watch a new socket. When ``monitor_fd`` is readable, call `_connection_changed` and `step`."""
+        """Start polling a new socket. When ``monitor_fd`` is readable, call `_connection_changed` and `step`."""
 
     @abstractmethod
     def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
-        """Stop watching a socket, which is about to be closed."""
+        """Stop polling a socket that is about to be closed."""
 
     def _connection_changed(self) -> None:
         self._advance_at = -math.inf
 
     @property
     def paused(self) -> bool:
-        """Whether messages of the publisher should wait in its socket."""
+        """Whether reading from the SUB socket is paused for backpressure."""
         return self._feed is not None and self._feed.paused
 
     def step(self, now: float) -> None:
-        """Do what is due, open the connections that are needed now, and send as much as there is room for."""
+        """Process expired timers, open and close connections as needed, and send until the socket would block."""
         if now >= self._advance_at:
             self._advance(now)
         if now >= self._progress_at:
@@ -171,11 +165,11 @@ class Driver(ABC):
         self._session.tick(now)
         if self._feed is not None:
             self._feed.tick(now)
-        self._follow()
+        self._sync_connections()
         self._flush()
 
     def receive_replies(self, now: float) -> int:
-        """Handle replies that have arrived, but only a limited number. Return how many there were."""
+        """Handle a bounded number of replies, and return that number."""
         session = self._session
         if self.dealer is None:
             return 0
@@ -189,19 +183,19 @@ class Driver(ABC):
         return len(messages)
 
     def receive_hints(self, now: float) -> int:
-        """Handle the answers of other peers. Return how many there were."""
+        """Handle the replies to leader polls, and return their number."""
         session = self._session
         if not self.others:
             return 0
         messages = [frames for other in self.others for frames in other.receive_many(_ITERATION_MESSAGES_MAX)]
         for frames in messages:
             if self._other_urls != session.others:
-                break  # the session has found the leader, and later answers may be outdated
+                break  # the session has found the leader, and later replies may be stale
             session.receive_hint(frames, now)
         return len(messages)
 
     def receive_published(self, now: float) -> int:
-        """Handle the messages of the publisher. Return how many there were."""
+        """Handle a bounded number of published messages, and return that number."""
         feed, count = self._feed, 0
         if feed is None or self.subscriber is None:
             return 0
@@ -215,7 +209,7 @@ class Driver(ABC):
         return count
 
     def has_work(self) -> bool:
-        """Return whether there is something to read, or room again for what is to be sent."""
+        """Return whether a socket is readable, or the blocked DEALER has become writable."""
         dealer, subscriber = self.dealer, self.subscriber
         if dealer is not None and dealer.events() & (_READABLE | (_WRITABLE if self.blocked else 0)):
             return True
@@ -224,14 +218,14 @@ class Driver(ABC):
         return subscriber is not None and not self.paused and bool(subscriber.events() & _READABLE)
 
     def next_time(self) -> float | None:
-        """Return when `step` must be called at the latest, or None if nothing happens before a message arrives."""
+        """Return the latest time at which `step` must be called, or None if no timer is pending."""
         times = [self._session.next_time(), self._feed.next_time() if self._feed is not None else None]
         if self._advance_at < math.inf:
             times.append(self._advance_at)
         return min((t for t in times if t is not None), default=None)
 
     def _failed(self, cause: BaseException) -> ClosedError:
-        """Log what went wrong, unless it was the caller's doing, and return an error for all pending requests."""
+        """Return the error for all pending requests. Log the cause, unless the application terminated the context."""
         if isinstance(cause, zmq.ContextTerminated):
             return ClosedError("the client's ZeroMQ context was terminated")
         _log.error("the client failed", exc_info=cause)
@@ -240,7 +234,7 @@ class Driver(ABC):
         return error
 
     def _end(self, error: ClosedError) -> None:
-        """End the session and the feed with this error."""
+        """Close the session and the feed with ``error``."""
         self._session.close(error)
         if self._feed is not None:
             self._feed.close(error)
@@ -251,8 +245,8 @@ class Driver(ABC):
                 owned.close()
         self.dealer, self.subscriber, self.others = None, None, []
 
-    def _follow(self) -> None:
-        """Replace the connections that the session or the feed no longer wants."""
+    def _sync_connections(self) -> None:
+        """Replace connections whose target has changed in the session or the feed."""
         session, feed = self._session, self._feed
         if self._link != session.link:
             self._link, self.blocked = session.link, False
@@ -287,13 +281,13 @@ class Driver(ABC):
         try:
             return ZmqSocketBase(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
         except ConfigurationError as error:
-            # To the session, this looks like a silent peer.
+            # The session treats this like an unresponsive peer.
             _log.warning("cannot connect to %r: %s", url, error)
             return None
 
     def _advance(self, now: float) -> None:
-        """Let the connections handle their events, and tell the session what has happened to its own."""
-        self._follow()
+        """Process connection events, and report those of the DEALER to the session."""
+        self._sync_connections()
         session, dealer = self._session, self.dealer
         active = [*filter(None, (self.subscriber, *self.others))]
         for connection in active:
@@ -312,7 +306,7 @@ class Driver(ABC):
                 self.receive_replies(now)
                 if self._link == session.link:
                     session.refused(now)
-            # An idle client does not keep retrying. Its next message does that; see `_flush`.
+            # An idle client does not reconnect until it has a message to send; see `_flush`.
             if dealer.failure is None or session.request_count:
                 active.append(dealer)
         self._advance_at = min((connection.deadline for connection in active), default=math.inf)
@@ -326,16 +320,16 @@ class Driver(ABC):
             self._feed.progressed(self.subscriber.progress_at(self._published_at, now))
 
     def _diagnose(self) -> str | None:
-        """Return what was observed on the session's connection. Log it once if it is unlikely to pass."""
+        """Return the diagnosis of the session's connection. Log it once if the problem looks permanent."""
         dealer = self.dealer
         if dealer is None or self._link != self._session.link:
             return None
         failure = dealer.diagnose()
-        if failure is Failure.NO_RESPONSE and self._session.has_heard:
+        if failure is Failure.NO_RESPONSE and self._session.has_response:
             return None
         problem = dealer.explain(failure)
-        never_worked = self._replied_at == -math.inf and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
-        if (failure.is_about_keys or never_worked) and (dealer.url, failure) not in self._reported:
+        never_responded = self._replied_at == -math.inf and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
+        if (failure.is_about_keys or never_responded) and (dealer.url, failure) not in self._reported:
             self._reported.add((dealer.url, failure))
             _log.warning("%s", problem)
         return problem

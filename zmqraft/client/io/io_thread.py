@@ -1,6 +1,6 @@
-"""The thread behind a blocking client. It drives the session.
+"""The I/O thread of a blocking client.
 
-Only this thread may touch the session. Other threads pass functions to `IoThread.call`, and wait for signals and
+Only this thread may access the session. Other threads submit functions with `IoThread.call`, and wait on signals and
 futures.
 """
 
@@ -26,34 +26,35 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
 
-#: The longest time to poll, in seconds. ZeroMQ's limit is 31 bits of milliseconds.
+#: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
 
 
 def check_process(process_id: int, what: str) -> None:
-    """Raise ClosedError unless this process created the client or started the peer.
+    """Reject the use of a client or peer in a forked child, which inherits its locks but not its threads.
 
-    A forked process has none of their threads, but may have copied locks that these threads held.
+    Raises:
+        ClosedError: The current process is not ``process_id``.
     """
     if os.getpid() != process_id:
-        raise ClosedError(f"the {what} belongs to another process; create one in this process, too")
+        raise ClosedError(f"the {what} belongs to another process; create a new one after forking")
 
 
 class RequestFuture(PendingRequest, Future[Any]):
-    """The outcome of a request. The I/O thread sets it, unless the caller has cancelled the future before."""
+    """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
 
     def set_result(self, result: Any) -> None:
-        """Called by the session when the request has succeeded."""
+        """Finish the request and set its result. Called by the session."""
         self.ended()
         self.resolve(result)
 
     def resolve(self, result: Any) -> None:
-        """Set the result of a request that has `ended`."""
+        """Set the result of a request that is already detached."""
         if self.set_running_or_notify_cancel():
             super().set_result(result)
 
     def set_exception(self, exception: BaseException | None) -> None:
-        """Called by the session when the request has failed."""
+        """Finish the request and set its error. Called by the session."""
         self.ended()
         if self.set_running_or_notify_cancel():
             super().set_exception(exception)
@@ -64,9 +65,10 @@ class RequestFuture(PendingRequest, Future[Any]):
             self.set_running_or_notify_cancel()  # `concurrent.futures.wait` needs this
 
     def cancel(self) -> bool:
-        """Cancel the request. Return False if it already has an outcome.
+        """Cancel the request. An update that was already sent may still be committed.
 
-        An update that was sent may still get into the log. It is safe to repeat it later with the same id.
+        Returns:
+            False if the request has already finished.
         """
         if not super().cancel():
             return False
@@ -75,12 +77,11 @@ class RequestFuture(PendingRequest, Future[Any]):
 
 
 class ThreadSignal:
-    """A `Signal` that blocks the waiting thread."""
+    """A `Signal` that blocks the waiting thread. ``check_can_wait`` raises in threads that must not block."""
 
     def __init__(self, check_can_wait: Callable[[], None]) -> None:
-        """``check_can_wait`` raises an exception in a thread that must not wait."""
         self._check_can_wait = check_can_wait
-        # Locked while the signal is not set. KeyboardInterrupt cannot leave a plain lock in a wrong state.
+        # Held while the signal is not set. KeyboardInterrupt cannot leave a plain lock in an inconsistent state.
         self._lock = threading.Lock()
         self._lock.acquire()
 
@@ -100,7 +101,7 @@ class IoThread(Driver):
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         super().__init__(session, options)
         self._process_id = os.getpid()
-        # Reentrant, because the garbage collector can end a stream at any point, and that calls `call`.
+        # Reentrant, because the garbage collector can finalize a stream at any point, which calls `call`.
         self._lock = threading.RLock()
         self._commands: list[Command] = []
         self._awake = False
@@ -123,10 +124,10 @@ class IoThread(Driver):
         return threading.current_thread() is not self._thread
 
     def check_can_wait(self) -> None:
-        """Raise RuntimeError in this thread, where callbacks of futures run."""
+        """Raise RuntimeError if called from the I/O thread, where blocking would deadlock."""
         if not self.can_wait():
             raise RuntimeError(
-                "a callback of a future must not wait for this client, because it runs in the client's own thread: use"
+                "a callback must not block on this client, because it runs in the client's I/O thread: use"
                 " submit_update, or another thread"
             )
 
@@ -149,7 +150,7 @@ class IoThread(Driver):
 
     def close(self) -> None:
         if os.getpid() != self._process_id:
-            return  # the thread is not here, but may have held the lock
+            return  # after a fork, the thread is gone but its lock may still be held
         with self._lock:
             self._closing = True
             if not self._ended:
@@ -159,13 +160,13 @@ class IoThread(Driver):
             self._thread.join()
 
     def _wake(self) -> None:
-        """Make the thread's poll return. Call this with the lock held."""
-        # In this order, because KeyboardInterrupt can strike in between. An extra byte does no harm.
+        """Interrupt the thread's poll. The caller must hold the lock."""
+        # Send before setting the flag, because KeyboardInterrupt can occur in between. An extra byte is harmless.
         with contextlib.suppress(BlockingIOError):
             self._wake_out.send(b"\0")
         self._awake = True
 
-    # --- in the thread ----------------------------------------------------------------------------------------------
+    # --- in the I/O thread ------------------------------------------------------------------------------------------
 
     def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
         self._polled[opened] = zmq.POLLIN
@@ -180,7 +181,7 @@ class IoThread(Driver):
     def _run(self) -> None:
         error = ClosedError("the client was closed")
         try:
-            while self._turn():
+            while self._iterate():
                 pass
         except BaseException as cause:
             error = self._failed(cause)
@@ -198,7 +199,7 @@ class IoThread(Driver):
         self._close_sockets()
         self._wake_in.close()
 
-    def _turn(self) -> bool:
+    def _iterate(self) -> bool:
         now = time.monotonic()
         with self._lock:
             if self._closing:

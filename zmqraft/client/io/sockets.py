@@ -1,4 +1,4 @@
-"""The connection of a client or subscriber. Nothing here blocks; the owner polls the socket."""
+"""The non-blocking socket that clients and subscribers are built on."""
 
 from __future__ import annotations
 
@@ -13,47 +13,66 @@ from zmqraft.protocol.zmq_io import receive_messages, receive_with_entries, send
 
 
 class ZmqSocketBase(Connection):
-    """A connection to one url that sends and receives whole messages. Not thread-safe.
+    """A non-blocking connection to one URL that sends and receives multipart messages. Not thread-safe.
 
-    It connects, and reconnects, only in ``advance(now)``. Call that when ``monitor_fd`` is readable and at
-    ``deadline``. After ``close``, sending and receiving raise ClosedError.
+    Most applications use `ZmqRaftClient` instead. This socket connects and reconnects only inside ``advance(now)``.
+    Call that whenever ``monitor_fd`` is readable or ``deadline`` has passed. After ``close()``, sending and receiving
+    raise `~zmqraft.errors.ClosedError`.
+
+    Args:
+        socket_type: The ZeroMQ socket type, such as ``zmq.DEALER`` or ``zmq.SUB``.
+        context: The ZeroMQ context.
+        url: The URL to connect to.
+        keys: The keys for an encrypted connection, or None.
+        options: ZeroMQ socket options.
+        watcher: Notified when the underlying socket is opened or closed, so that it can update a poller.
+
+    Raises:
+        ConfigurationError: The URL is invalid.
     """
 
     @property
     def closed(self) -> bool:
-        """Whether ``close`` was called."""
+        """Whether ``close()`` has been called."""
         return self.state is State.CLOSED
 
     @property
     def connected(self) -> bool:
-        """Whether the handshake has succeeded, and the connection has not ended since."""
+        """Whether the handshake has succeeded and the connection is still open."""
         return self.state is State.CONNECTED
 
     def try_send(self, frames: Sequence[bytes]) -> bool:
-        """Send a message. Return False if there is no connection yet, or no room; for room, poll for POLLOUT."""
+        """Send a message without blocking.
+
+        Args:
+            frames: The frames of the message.
+
+        Returns:
+            False if the socket is not connected or its send queue is full. In the latter case, poll for ``POLLOUT``.
+        """
         if self.socket is None:
             self._check_open()
             return False
         return self.state is State.CONNECTED and send_message(self.socket, frames)
 
     def receive(self) -> list[bytes] | None:
-        """Return the next message, or None if there is none now."""
+        """Return the frames of the next message, or None if none is available."""
         messages = self.receive_many(1)
         return messages[0] if messages else None
 
     def receive_with_entries(self, head_count: int) -> tuple[list[bytes], EntryBatch | None] | None:
-        """Return the next message, or None. The frames after the first ``head_count`` are returned as entries."""
+        """Return the next message as its first ``head_count`` frames and a batch of entries, or None."""
         self._check_open()
         messages = [] if self.socket is None else receive_with_entries(self.socket, head_count, 1)
         return messages[0] if messages else None
 
     def receive_many(self, count_max: int) -> list[list[bytes]]:
-        """Return up to ``count_max`` messages that have arrived."""
+        """Return up to ``count_max`` available messages."""
         self._check_open()
         return [] if self.socket is None else receive_messages(self.socket, count_max)
 
     def events(self) -> int:
-        """Return ZMQ_EVENTS, which is POLLIN and POLLOUT. ZMQ_FD signals new events only after this was called."""
+        """Return the ``ZMQ_EVENTS`` flags. Reading them re-arms the edge-triggered ``ZMQ_FD``."""
         self._check_open()
         return 0 if self.socket is None else int(self.socket.getsockopt(zmq.EVENTS))
 

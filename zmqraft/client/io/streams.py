@@ -1,7 +1,6 @@
-"""The streams of clients: the entries of the log, and the indexes of many updates.
+"""Async iterators over log entries and over the indexes of pipelined updates.
 
-`EntriesStream` and `UpdatesStream` are those of `zmqraft.asyncio`. The blocking ones in `zmqraft.client.clients` run
-them.
+`zmqraft.asyncio` exports `EntriesStream` and `UpdatesStream`. The blocking streams in `zmqraft.client` wrap them.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.updates import Update, UpdateQueue
@@ -22,15 +21,14 @@ from zmqraft.errors import ClosedError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
-#: A stream of updates sends about so many messages before it waits for the first reply.
-_MESSAGES = 4
+#: Approximate number of batches that an update stream keeps in flight.
+_PIPELINE_DEPTH = 4
 
 _T = TypeVar("_T")
-_Stream = TypeVar("_Stream", bound="Stream[Any]")
 
 
 async def iterate(read: Callable[[], Awaitable[_T]]) -> AsyncIterator[_T]:
-    """Yield what ``read`` returns, until it raises StopAsyncIteration."""
+    """Yield the results of ``read`` until it raises StopAsyncIteration."""
     while True:
         try:
             item = await read()
@@ -42,7 +40,7 @@ async def iterate(read: Callable[[], Awaitable[_T]]) -> AsyncIterator[_T]:
 class Stream(ABC, Generic[_T]):
     """An async iterator that closes itself at the end of an ``async with`` block."""
 
-    def __aiter__(self: _Stream) -> _Stream:
+    def __aiter__(self) -> Self:
         return self
 
     @abstractmethod
@@ -51,9 +49,9 @@ class Stream(ABC, Generic[_T]):
 
     @abstractmethod
     async def close(self) -> None:
-        """End the stream, and what is under way for it. May be called twice."""
+        """Close the stream and cancel its pending requests. Idempotent."""
 
-    async def __aenter__(self: _Stream) -> _Stream:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -64,10 +62,10 @@ class Stream(ABC, Generic[_T]):
 
 
 class EntryReader:
-    """Reads the items of a queue as single entries or as batches. The two can be mixed."""
+    """Reads a queue as single entries, as batches, or as a mix of both."""
 
     def __init__(self, queue: ItemQueue[EntriesItem], last_index: int) -> None:
-        #: The index of the last entry that was returned, or of a snapshot whose last chunk was returned.
+        #: The index of the last entry returned, or of the snapshot once its last chunk has been returned.
         self.last_index = last_index
         self._queue = queue
         self._batch = EntryBatch.empty(1)
@@ -100,7 +98,7 @@ class EntryReader:
         return rest
 
     async def _next_item(self, timeout: float | None) -> SnapshotChunk | None:
-        """Continue with the next batch. If a chunk comes instead, return it."""
+        """Advance to the next batch. If the next item is a snapshot chunk, return it instead."""
         item = await self._queue.get(timeout)
         if isinstance(item, SnapshotChunk):
             if item.is_last:
@@ -111,7 +109,7 @@ class EntryReader:
 
 
 class _EntriesQueue(ItemQueue[EntriesItem]):
-    """The sink of an `EntriesRequest`, which acknowledges an item when it was read."""
+    """The sink of an `EntriesRequest`. It acknowledges each item when the item is read."""
 
     def __init__(self, driver: Driver, session: ClientSession, request: EntriesRequest) -> None:
         super().__init__(driver)
@@ -122,17 +120,16 @@ class _EntriesQueue(ItemQueue[EntriesItem]):
 
 
 class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
-    """An async iterator over log entries, and the chunks of a snapshot if one has to come first.
+    """An async iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
-    It works like `zmqraft.client.EntriesStream`, with the same order and the same errors, for one reader at a time. You
-    can cancel a read without losing anything. Close a stream that you do not read to its end, using ``async with`` or
+    It has the same ordering guarantees and raises the same errors as `zmqraft.client.EntriesStream`. Only one task may
+    read at a time, and a cancelled read loses nothing. If you may stop before the end, use ``async with`` or call
     `close`.
     """
 
     def __init__(self, driver: Driver, session: ClientSession, request: EntriesRequest) -> None:
-        """Start the request. Raises ClosedError."""
         self._driver = driver
-        self._cancel = partial(_cancel, session, request)
+        self._cancel = lambda _now: session.cancel(request)
         self._queue = request.sink = _EntriesQueue(driver, session, request)
         self._reader = EntryReader(self._queue, request.flow.previous_index)
         #: Returns the next entry of the current batch without waiting, or None.
@@ -141,54 +138,49 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry that was returned, or of a snapshot whose last chunk was returned."""
+        """The index of the last entry returned, or of the snapshot once its last chunk has been returned."""
         return self._reader.last_index
 
     async def __anext__(self) -> LogEntry | SnapshotChunk:
         return await self._reader.entry()
 
     async def next_batch(self) -> EntryBatch | SnapshotChunk:
-        """Return the next entries that arrived together, or a chunk. Raises StopAsyncIteration at the end."""
+        """Return the next entry batch or snapshot chunk, or raise `StopAsyncIteration` at the end."""
         return await self._reader.batch()
 
     def batches(self) -> AsyncIterator[EntryBatch | SnapshotChunk]:
-        """Iterate over batches of entries, and chunks, as they arrive. You may mix this with iterating over entries."""
+        """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
         return iterate(self.next_batch)
 
     async def close(self) -> None:
-        """End the stream at once, and tell the peer to stop. May be called twice."""
+        """Close the stream and stop the transfer. Idempotent."""
         self._queue.close()
         self._driver.call_if_open(self._cancel)
 
     def __del__(self) -> None:
         if hasattr(self, "next_entry") and not self._queue.ended:
-            self._driver.call_from_collector(self._cancel)
-
-
-def _cancel(session: ClientSession, request: Request, _now: float) -> None:
-    session.cancel(request)
+            self._driver.call_from_finalizer(self._cancel)
 
 
 # --- updates --------------------------------------------------------------------------------------------------------
 
 
 class _Batch:
-    """Updates of a stream that were sent together, and the sink of their request."""
+    """One batch of an update stream, and the sink of its request. ``size`` is in bytes."""
 
     __slots__ = ("_left", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
 
     def __init__(self, pipeline: _Pipeline, count: int, size: int) -> None:
-        """``size`` is in bytes."""
         self.count = count
         self.size = size
-        #: Whether all updates have ended, or those before the first that has failed. They have these indexes.
+        #: Whether every update before the first failure has finished. ``indexes`` holds their results.
         self.is_done = False
         self.indexes: Any = ()
-        #: Why an update has failed for good.
+        #: The error of the first update that failed.
         self.error: BaseException | None = None
         self._pipeline = pipeline
         self._requests: Sequence[Request] = ()
-        # How many updates have no index yet.
+        # Number of updates without an index yet.
         self._left = 0
 
     def begin(self, request: Request, /) -> None:
@@ -211,9 +203,9 @@ class _Batch:
         self._pipeline.ended(self)
 
     def part_ended(self, position: int, outcome: int | BaseException) -> None:
-        """Record the outcome of an update that was sent by itself."""
+        """Record the outcome of one update of a batch that was split."""
         if position >= len(self.indexes):
-            return  # An earlier one has failed. A session that is being closed reports to this one, too.
+            return  # An earlier update has failed, but a closing session still reports this one.
         if isinstance(outcome, int):
             self.indexes[position] = outcome
         else:
@@ -225,13 +217,13 @@ class _Batch:
             self._pipeline.ended(self, is_done=not self._left)
 
     def cancel(self, position: int = 0) -> None:
-        """Cancel the requests from a position on."""
+        """Cancel the requests from ``position`` on."""
         for request in self._requests[position:]:
             self._pipeline.session.cancel(request)
 
 
 class _Part:
-    """The sink of an update that was sent by itself."""
+    """The sink of one update of a batch that was split."""
 
     __slots__ = ("_batch", "_position")
 
@@ -247,21 +239,21 @@ class _Part:
 
 
 class _Pipeline(UpdateQueue):
-    """The updates of a stream that are under way. After one has failed for good, no later one is sent.
+    """The in-flight updates of a stream. Once an update fails, no later one is sent.
 
-    Runs where the session does. The requests refer to this object and not to the stream, so a stream that the caller
-    drops is garbage collected and ends.
+    Runs in the driver's thread. Requests refer to this object rather than to the stream, so that an abandoned stream is
+    garbage collected and closed.
     """
 
     def __init__(self, driver: Driver, session: ClientSession, limit: InFlightLimit, in_flight: int) -> None:
-        # Several messages are under way at any time, so that nobody waits for anybody.
-        super().__init__(driver, session, max(1, in_flight // _MESSAGES))
+        # Keep several batches in flight, so that the client and the leader work in parallel.
+        super().__init__(driver, session, max(1, in_flight // _PIPELINE_DEPTH))
         self.session = session
-        #: Wakes the consumer when updates have ended.
+        #: Wakes the consumer when a batch is done.
         self.signal = driver.new_signal()
-        #: What was sent, in the order of the stream. The consumer removes what is done.
+        #: Batches in stream order. The consumer removes those that are done.
         self.batches: deque[_Batch] = deque()
-        #: Whether an update has failed for good, or the stream has ended, so that nothing more is sent.
+        #: Whether sending has stopped, because an update failed or the stream was closed.
         self.has_ended = False
         self._limit = limit
 
@@ -275,7 +267,7 @@ class _Pipeline(UpdateQueue):
         return batch
 
     def ended(self, batch: _Batch, *, is_done: bool = True) -> None:
-        """Note that updates have ended, and cancel the later ones if one has failed."""
+        """Record the outcome of a batch. If it has failed, cancel all later batches."""
         if batch.error is not None:
             self._cancel_after(batch)
         if is_done and not batch.is_done:
@@ -284,7 +276,7 @@ class _Pipeline(UpdateQueue):
             self.signal.set()
 
     def finish(self, _now: float) -> None:
-        """Cancel everything that is under way, and start nothing more."""
+        """Cancel all in-flight updates, and stop sending."""
         self._cancel_after(None)
 
     def _cancel_after(self, batch: _Batch | None) -> None:
@@ -297,22 +289,22 @@ class _Pipeline(UpdateQueue):
                 self._limit.release(later.size, later.count)
 
 
-#: Returned by a source whose next item is not there yet.
-NONE_YET = object()
+#: Returned by `Source.next` if the next item is not available yet.
+NOT_READY = object()
 
 
 class Source:
-    """The items that a caller passes to ``request_updates``."""
+    """The iterable that a caller passes to ``request_updates``."""
 
     def __init__(self, items: Iterator[object]) -> None:
         self.ended = False
         self._items = items
-        self._given_back: list[object] = []
+        self._unused: list[object] = []
 
     def next(self, wake: Callable[[], None]) -> object:
-        """Return the next item, or NONE_YET and call ``wake`` later. Raises StopIteration at the end."""
-        if self._given_back:
-            return self._given_back.pop()
+        """Return the next item, or return NOT_READY and call ``wake`` later. Raises StopIteration at the end."""
+        if self._unused:
+            return self._unused.pop()
         if self.ended:
             raise StopIteration
         try:
@@ -324,21 +316,20 @@ class Source:
     def _next(self, wake: Callable[[], None]) -> object:
         return next(self._items)
 
-    def give_back(self, item: object) -> None:
-        """Return an item that was not used, so that `next` returns it again."""
-        self._given_back.append(item)
+    def put_back(self, item: object) -> None:
+        """Push back an unused item, so that `next` returns it again."""
+        self._unused.append(item)
 
     async def close(self) -> None:
-        """Take no more items."""
+        """Stop reading from the iterable."""
         self.ended = True
 
 
 class UpdatesStream(Stream[int]):
-    """An async iterator over the indexes of updates, in the order of the updates. Returned by ``request_updates``.
+    """An async iterator over the log indexes of updates, as returned by `ZmqRaftClient.request_updates`.
 
-    Nothing is sent before the first index is requested. A stream has one reader at a time. You can cancel a read
-    without losing anything. Close a stream that you do not read to its end, using ``async with`` or `close`. That
-    cancels the updates under way, which may or may not get into the log.
+    Indexes are in the order of the updates. Nothing is sent until iteration starts. Only one task may read at a time,
+    and a cancelled read loses nothing. If you may stop before the end, use ``async with`` or call `close`.
     """
 
     def __init__(
@@ -350,24 +341,23 @@ class UpdatesStream(Stream[int]):
         make: Callable[[object], Update],
         in_flight: int,
     ) -> None:
-        """``make`` checks an item. ``in_flight`` is the number of updates under way, at least 1."""
         self._driver = driver
         self._limit = limit
         self._source = source
         self._make = make
         self._in_flight = in_flight
         self._pipeline = _Pipeline(driver, session, limit, in_flight)
-        # The number of updates whose indexes are not known yet, and the indexes that are returned next.
+        # Number of updates in flight, and the indexes that are ready to be returned.
         self._count = 0
         self._indexes: Iterator[int] = iter(())
-        # What to raise after these indexes, and what the source has raised.
+        # The errors to raise after those indexes: from an update, and from the source.
         self._error: BaseException | None = None
         self._source_error: BaseException | None = None
         self._ended = False
         self._closed = False
 
     def next_index(self) -> int | None:
-        """Return the next index if it is already known, or None."""
+        """Return the next index if it is available without waiting, or None."""
         return next(self._indexes, None)
 
     async def __anext__(self) -> int:
@@ -392,7 +382,7 @@ class UpdatesStream(Stream[int]):
         return index
 
     async def close(self) -> None:
-        """End the stream, and cancel the updates under way. May be called twice."""
+        """Close the stream and cancel the updates in flight, which may still be committed. Idempotent."""
         if not self._closed:
             self._closed = True
             self._indexes = iter(())
@@ -401,16 +391,16 @@ class UpdatesStream(Stream[int]):
             await self._source.close()
 
     async def _fill(self) -> None:
-        """Start the updates that are available, until enough of them are under way."""
+        """Send available updates until ``in_flight`` of them are pending."""
         pipeline, source = self._pipeline, self._source
         while self._count < self._in_flight and not pipeline.has_ended and not self._closed:
             try:
                 item = source.next(pipeline.signal.set)
-                if item is NONE_YET:
+                if item is NOT_READY:
                     return
                 update = self._make(item)
                 if not self._limit.take(len(update[1])):
-                    await self._wait_for_room(update, item)
+                    await self._acquire_capacity(update, item)
                 pipeline.put(update)
             except StopIteration:
                 return
@@ -421,12 +411,12 @@ class UpdatesStream(Stream[int]):
                 return
             self._count += 1
 
-    async def _wait_for_room(self, update: Update, item: object) -> None:
+    async def _acquire_capacity(self, update: Update, item: object) -> None:
         try:
             await self._limit.acquire(len(update[1]), update[2])
         except BaseException as error:
             if not isinstance(error, Exception):  # the read was cancelled
-                self._source.give_back(item)
+                self._source.put_back(item)
             raise
 
     async def _finish(self) -> None:
@@ -437,4 +427,4 @@ class UpdatesStream(Stream[int]):
 
     def __del__(self) -> None:
         if not getattr(self, "_ended", True) and not self._closed:
-            self._driver.call_from_collector(self._pipeline.finish)
+            self._driver.call_from_finalizer(self._pipeline.finish)

@@ -1,4 +1,4 @@
-"""Sends updates that come together in one message. See docs/protocol.md, "Many updates in one message"."""
+"""Batches concurrent updates into one message. See docs/protocol.md, "Many updates in one message"."""
 
 from __future__ import annotations
 
@@ -15,20 +15,19 @@ from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError
 from zmqraft.protocol.request_id import new_request_id, new_request_ids
 
-#: The size of the updates in a message, in bytes. A single one may be larger.
+#: Maximum data size of a batch, in bytes. A single update may be larger.
 _SIZE_MAX = 256 * 1024
-#: Updates whose deadlines are closer than this, in seconds, can share a message. It gets the last of their deadlines.
-_DEADLINES_S = 0.01
+#: Updates can share a batch if their deadlines are within this many seconds. The batch uses the last one's deadline.
+_DEADLINE_SPREAD_S = 0.01
 
-#: A tuple is created faster than an object: request id or None, data, deadline, and what `UpdateQueue.sink_for` needs.
+#: Request id (or None), data, deadline, and a context for `UpdateQueue.sink_for`. Tuples are cheaper than objects.
 Update: TypeAlias = "tuple[bytes | None, bytes, float, Any]"
 
 
 class UpdateQueue(ABC):
-    """Updates that wait for the next turn of the driver, which then sends all of them."""
+    """Collects updates until the driver's next iteration, which sends them in batches of up to ``count_max``."""
 
     def __init__(self, driver: Driver, session: ClientSession, count_max: int = UPDATES_MAX) -> None:
-        """A message gets at most ``count_max`` updates."""
         self._driver = driver
         self._session = session
         self._count_max = min(count_max, UPDATES_MAX)
@@ -37,16 +36,16 @@ class UpdateQueue(ABC):
 
     @abstractmethod
     def sink_for(self, updates: Sequence[Update]) -> BatchSink | None:
-        """Return the sink for updates that are sent together, or None if they are not wanted any more."""
+        """Return the sink for a batch, or None to discard the batch."""
 
     def put(self, update: Update) -> None:
-        """Send an update soon. From any thread. Raises ClosedError."""
-        # The other thread resets the flag and then looks for updates. The order here is the opposite, so that none is
-        # left behind.
+        """Queue an update. Thread-safe. Raises ClosedError."""
+        # The driver clears the flag and then drains the queue. Appending before testing the flag ensures that no update
+        # is missed.
         self._updates.append(update)
         if self._is_scheduled:
             if len(self._updates) == self._count_max:
-                self._driver.hurry()
+                self._driver.flush_early()
             return
         self._is_scheduled = True
         try:
@@ -55,14 +54,14 @@ class UpdateQueue(ABC):
             self._is_scheduled = False
             with contextlib.suppress(ValueError):
                 self._updates.remove(update)
-            # Other threads may have relied on this one.
+            # Other threads may have queued updates while the flag was set.
             with contextlib.suppress(IndexError):
                 while True:
                     if (sink := self.sink_for([self._updates.popleft()])) is not None:
                         sink.set_exception(error)
             raise
 
-    # --- where the session runs -------------------------------------------------------------------------------------
+    # --- in the driver's thread -------------------------------------------------------------------------------------
 
     def _send(self, now: float) -> None:
         self._is_scheduled = False
@@ -72,7 +71,7 @@ class UpdateQueue(ABC):
                 self._start(updates, sink, now)
 
     def _take(self) -> list[Update]:
-        """Take the next updates that fit into one message, or some of them."""
+        """Remove and return the next batch."""
         waiting, taken = self._updates, []
         with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
             taken.append(waiting.popleft())
@@ -80,7 +79,7 @@ class UpdateQueue(ABC):
             while waiting and len(taken) < self._count_max:
                 _, data, other, _ = waiting[0]
                 size += len(data)
-                if size > _SIZE_MAX or not deadline <= other <= deadline + _DEADLINES_S:
+                if size > _SIZE_MAX or not deadline <= other <= deadline + _DEADLINE_SPREAD_S:
                     break
                 taken.append(waiting.popleft())
         return taken
@@ -96,5 +95,5 @@ class UpdateQueue(ABC):
             return
         ((request_id, data, _, _),) = updates
         single = UpdateRequest(self._session.secret, request_id or new_request_id(), data, deadline=deadline)
-        for wanted in sink.split([single]):
-            self._session.start(wanted, now)
+        for pending in sink.split([single]):
+            self._session.start(pending, now)

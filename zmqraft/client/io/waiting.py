@@ -1,7 +1,7 @@
-"""Lets blocking and asyncio clients share everything but the waiting.
+"""Waiting primitives shared by the blocking and asyncio clients.
 
-Code that has to wait is written once, as coroutines that wait for a `Signal`. Asyncio clients await them. The signals
-of a blocking client block its thread instead of suspending the coroutine, so `run` can run it like a function.
+Code that waits is written once, as coroutines that wait on a `Signal`. Asyncio clients await them. The signals of a
+blocking client block the thread instead of suspending the coroutine, so `run` can call it like a function.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _T = TypeVar("_T")
 
 
 def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine of a blocking client. It blocks the thread and never suspends."""
+    """Run a coroutine of a blocking client, which never suspends, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as end:
@@ -47,8 +47,8 @@ def iterate(read: Callable[[], Coroutine[Any, Any, _T]]) -> Iterator[_T]:
         yield item
 
 
-class _Place:
-    """An update that waits for room."""
+class _Waiter:
+    """An update that is waiting for capacity."""
 
     def __init__(self, driver: Driver, size: int) -> None:
         self.size = size
@@ -57,26 +57,25 @@ class _Place:
 
 
 class InFlightLimit:
-    """Limits the updates in flight. Further ones wait, first come, first served. Thread-safe.
+    """Limits the number and total bytes of updates in flight. Waiters are admitted in FIFO order. Thread-safe.
 
-    A single update is always admitted, however large it is. Otherwise it would wait forever.
+    An oversized update is admitted when nothing else is in flight. Otherwise it would wait forever.
     """
 
     def __init__(self, driver: Driver, count_max: int, size_max: int) -> None:
-        """``size_max`` is in bytes."""
-        #: The updates in flight, and their size.
+        #: Number of updates in flight, and their total size.
         self.count = 0
         self.size = 0
         self._driver = driver
         self._count_max = count_max
         self._size_max = size_max
         self._closed = False
-        self._waiting: deque[_Place] = deque()
-        # Not a Condition: KeyboardInterrupt can strike between acquiring one and entering its block.
+        self._waiting: deque[_Waiter] = deque()
+        # Not a Condition: KeyboardInterrupt can occur between acquiring one and entering its block.
         self._lock = threading.Lock()
 
     def take(self, size: int) -> bool:
-        """Count an update of ``size`` bytes if there is room for it. Return False if not. Raises ClosedError."""
+        """Try to reserve capacity for an update of ``size`` bytes, and return whether it worked. Raises ClosedError."""
         with self._lock:
             self._check_open()
             if (self._waiting or not self._has_capacity(size)) and self._driver.can_wait():
@@ -86,41 +85,43 @@ class InFlightLimit:
             return True
 
     async def acquire(self, size: int, deadline: float) -> None:
-        """Wait until there is room for an update of ``size`` bytes, and count it.
+        """Wait for capacity for an update of ``size`` bytes, and reserve it.
 
-        Raises RequestTimeoutError if there is no room before ``deadline``, and ClosedError after `close`.
+        Raises:
+            RequestTimeoutError: No capacity became available before ``deadline``.
+            ClosedError: The limit was closed.
         """
         if self.take(size):
             return
-        place = _Place(self._driver, size)
+        waiter = _Waiter(self._driver, size)
         with self._lock:
-            self._waiting.append(place)
+            self._waiting.append(waiter)
             self._admit()
         try:
-            while not place.is_admitted:
+            while not waiter.is_admitted:
                 self._check_open()
-                if not await place.signal.wait(deadline) and not place.is_admitted:
+                if not await waiter.signal.wait(deadline) and not waiter.is_admitted:
                     raise RequestTimeoutError(
-                        f"the update was not sent: {self.count} updates with {self.size} bytes were in flight until its"
-                        " deadline"
+                        f"the update was not sent: {self.count} updates ({self.size} bytes) were still in flight when"
+                        " it timed out"
                     )
         except BaseException:
-            self._leave(place)
+            self._abandon(waiter)
             raise
 
     def release(self, size: int, count: int = 1) -> None:
-        """Make room after ``count`` updates have ended, which had ``size`` bytes together."""
+        """Release the capacity of ``count`` finished updates with a total of ``size`` bytes."""
         with self._lock:
             self.count -= count
             self.size -= size
             self._admit()
 
     def close(self) -> None:
-        """Let all waiting updates fail with ClosedError."""
+        """Fail all waiters with ClosedError."""
         with self._lock:
             self._closed = True
-            for place in self._waiting:
-                place.signal.set()
+            for waiter in self._waiting:
+                waiter.signal.set()
 
     def _check_open(self) -> None:
         if self._closed:
@@ -129,34 +130,31 @@ class InFlightLimit:
     def _has_capacity(self, size: int) -> bool:
         return self.count == 0 or (self.count < self._count_max and self.size + size <= self._size_max)
 
-    def _add(self, size: int) -> None:
-        self.count += 1
-        self.size += size
-
     def _admit(self) -> None:
         while self._waiting and self._has_capacity(self._waiting[0].size):
-            place = self._waiting.popleft()
-            self._add(place.size)
-            place.is_admitted = True
-            place.signal.set()
+            waiter = self._waiting.popleft()
+            self.count += 1
+            self.size += waiter.size
+            waiter.is_admitted = True
+            waiter.signal.set()
 
-    def _leave(self, place: _Place) -> None:
+    def _abandon(self, waiter: _Waiter) -> None:
         with self._lock:
-            if not place.is_admitted:
-                self._waiting.remove(place)
+            if not waiter.is_admitted:
+                self._waiting.remove(waiter)
                 self._admit()
                 return
-        self.release(place.size)
+        self.release(waiter.size)
 
 
 class ItemQueue(Generic[_T]):
-    """Hands the items of a stream to its only consumer. The session uses it as a sink.
+    """A single-consumer queue that serves as the sink of a stream.
 
-    An item is removed only when the consumer really gets it, so a cancelled read loses nothing.
+    An item is removed only when it is returned, so a cancelled read loses nothing.
     """
 
     def __init__(self, driver: Driver) -> None:
-        #: Whether nothing more will come.
+        #: Whether the producer has finished.
         self.ended = False
         self._driver = driver
         self._signal = driver.new_signal()
@@ -181,19 +179,21 @@ class ItemQueue(Generic[_T]):
             self.set_result(None)
 
     def close(self) -> None:
-        """Drop all items that were not read. Reading raises ClosedError from now on."""
+        """Discard unread items. Subsequent reads raise ClosedError."""
         self._error = ClosedError("the stream is closed")
         self.set_result(None)
         self._items.clear()
 
     async def get(self, timeout: float | None = None) -> _T:
-        """Return the next item. Raises StopAsyncIteration at the end, or the error that ended the queue.
+        """Return the next item. Once the queue is drained, raise the error that ended it, if any.
 
-        Raises RequestTimeoutError after ``timeout``.
+        Raises:
+            StopAsyncIteration: The queue has ended without an error.
+            RequestTimeoutError: No item arrived within ``timeout`` seconds.
         """
         deadline = math.inf if timeout is None else self._driver.now() + timeout
         while True:
-            ended = self.ended  # before looking for items, since the last one may arrive in between
+            ended = self.ended  # read this first, because the last item may arrive between the two checks
             if self._items:
                 item = self._items.popleft()
                 self._taken(item)
@@ -204,18 +204,17 @@ class ItemQueue(Generic[_T]):
                 raise RequestTimeoutError(f"nothing arrived within {timeout} s")
 
     def _taken(self, item: _T) -> None:
-        """Called when the consumer gets an item."""
+        """Handle the consumption of an item. For subclasses to override."""
 
 
 class FeedQueue(ItemQueue[_T]):
-    """The items of a feed, which must not run ahead of its consumer."""
+    """The queue of a `Feed`. It reports consumption, so that the feed stays within ``buffer_size_max`` bytes."""
 
     def __init__(self, driver: Driver, size_of: Callable[[_T], int], buffer_size_max: int) -> None:
-        """``buffer_size_max`` is the feed's limit, in bytes."""
         super().__init__(driver)
         self.feed: Feed | None = None
         self._size_of = size_of
-        # The feed is told after a quarter of its limit, before it has to wait, but not about every single item.
+        # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
         self._report_size = max(buffer_size_max // 4, 1)
         self._taken_size = 0
 

@@ -1,7 +1,7 @@
-"""The requests of clients: their messages, and what the replies mean. See docs/protocol.md, "Messages".
+"""Client requests: how each is encoded, and how its replies are handled. See docs/protocol.md, "Messages".
 
-`Request.receive` handles a reply by calling methods of the session. If the reply is malformed, it raises
-RemoteProtocolError before it changes anything.
+`Request.receive` handles a reply by calling the session through `RequestContext`. For a malformed reply, it raises
+RemoteProtocolError before it changes any state.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import enum
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 from zmqraft.constants import (
     ABSENT,
@@ -21,9 +21,6 @@ from zmqraft.constants import (
     CONFIG_NOT_LEADER,
     CONFIG_UPDATE,
     CONSUMER_UPDATE,
-    REQUEST_BROADCAST_URL,
-    REQUEST_CONFIG,
-    REQUEST_LOG_INFO,
     REQUEST_UPDATE,
     UPDATES,
 )
@@ -41,12 +38,9 @@ from zmqraft.protocol.request_id import new_request_id, request_id_age_s
 from zmqraft.protocol.schema import FramesProtocol, Protocols
 from zmqraft.protocol.url import NO_KEY, with_key
 
-if TYPE_CHECKING:
-    from zmqraft.client.session.session import ClientSession
-
-#: If the leader refuses a request id that is younger than this, one of the clocks must be wrong.
-_FRESH_S: Final = 60.0
-#: Peers ignore these messages if their id is not a request id.
+#: If the leader rejects a request id younger than this as expired, the clocks are skewed.
+_FRESH_ID_AGE_S: Final = 60.0
+#: Message types that peers ignore unless the message id is a valid request id.
 _WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE, CONSUMER_UPDATE)
 
 
@@ -55,10 +49,13 @@ _WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE, CONSUMER_UPDA
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """What a peer knows about its cluster.
+    """A peer's view of its cluster, as returned by `ZmqRaftClient.request_config`.
 
-    ``leader_id`` is None if the peer knows no leader. ``peers`` are all members, as (id, url). With keys, the urls
-    contain those of the members. ``cluster_id`` is None if the peer does not know it yet, or runs zmq-raft.
+    Attributes:
+        is_leader: Whether the responding peer is the leader.
+        leader_id: The id of the leader, or None if the peer does not know one.
+        peers: All members, as ``(id, url)`` pairs. For a client with keys, the URLs include the members' public keys.
+        cluster_id: The unique id of the cluster. None if it is not assigned yet, or if the peer runs zmq-raft.
     """
 
     is_leader: bool
@@ -69,10 +66,22 @@ class ClusterInfo:
 
 @dataclass(frozen=True, slots=True)
 class LogInfo:
-    """What a peer knows about its log. ``snapshot_size`` is in bytes.
+    """The state of a peer's log, as returned by `ZmqRaftClient.request_log_info`.
 
-    ``first_index`` is the index after the snapshot's. Compacting the log up to the smaller of ``commit_index`` and
-    ``prune_index`` loses no request id that peers still have to remember.
+    Attributes:
+        is_leader: Whether the responding peer is the leader.
+        leader_id: The id of the leader, or None if the peer does not know one.
+        term: The peer's current term.
+        first_index: The index of the first entry after the snapshot.
+        last_applied: The index of the last entry applied to the state machine.
+        commit_index: The index of the last entry known to be committed.
+        last_index: The index of the last entry in the log.
+        snapshot_size: The size of the snapshot, in bytes.
+        prune_index: The index up to which request ids have expired. Compacting up to the smaller of this and
+            ``commit_index`` loses no request id that is still needed for deduplication.
+        consumers: The last processed index of each named consumer; see `ZmqRaftSubscriber`.
+        waits_for: What blocks log compaction, as human-readable text. None if nothing does, or if the peer runs
+            zmq-raft.
     """
 
     is_leader: bool
@@ -84,25 +93,26 @@ class LogInfo:
     last_index: int
     snapshot_size: int
     prune_index: int
-    #: The `consumers <ZmqRaftSubscriber>` of the cluster, and the index up to which each has read.
     consumers: dict[str, int] = field(default_factory=dict)
-    #: Why the log cannot be compacted yet, in plain words. None if it can, and for peers of zmq-raft.
     waits_for: str | None = None
 
 
 @dataclass(slots=True)
 class SessionCounters:
-    """Counts what has happened in a client since it was created."""
+    """Statistics of a client since it was created, as returned by `ZmqRaftClient.counters`.
 
-    #: Dropped replies to requests that had already ended, or never existed.
+    Attributes:
+        unknown_replies: Replies that were dropped because no pending request had their id.
+        malformed_replies: Replies that were dropped because they were invalid.
+        retransmits: Requests sent again on the same connection.
+        searches: Timeouts that caused a leader search or, for a single-peer client, a reconnect.
+        leaders: How many times a leader was found.
+    """
+
     unknown_replies: int = 0
-    #: Dropped replies that could not be decoded or made no sense.
     malformed_replies: int = 0
-    #: Requests sent again over the same connection.
     retransmits: int = 0
-    #: New connections after silence, to find the leader or to reach the one peer.
     searches: int = 0
-    #: How often a leader was found.
     leaders: int = 0
 
 
@@ -110,16 +120,16 @@ class SessionCounters:
 
 
 class ResultSink(Protocol):
-    """Gets the outcome of a request, for example a future.
+    """Receives the outcome of a request, like a future.
 
-    One of these methods is called once, or none if the request was cancelled. They must not raise.
+    Exactly one method is called, once, unless the request is cancelled. The methods must not raise.
     """
 
     def set_result(self, result: Any, /) -> None:
-        """Take the result of a successful request."""
+        """Receive the result of a successful request."""
 
     def set_exception(self, exception: BaseException, /) -> None:
-        """Take the error of a failed request."""
+        """Receive the error of a failed request."""
 
 
 class _NoSink:
@@ -130,14 +140,14 @@ class _NoSink:
         pass
 
 
-#: Ignores the outcome of a request.
+#: Discards the outcome of a request.
 NO_SINK: Final[ResultSink] = _NoSink()
 
 
 class IdleTimeout(float):
-    """A ``timeout`` for requests that zmqraft makes itself, to detect an unresponsive peer on any link.
+    """A ``timeout`` for internal requests that detects an unresponsive peer regardless of link speed.
 
-    The time for the first handshake and for transferring large messages does not count, up to ``limit_s`` in total.
+    Time spent on the first handshake and on transferring large messages does not count, up to ``limit_s`` in total.
     """
 
     limit_s: float
@@ -154,68 +164,97 @@ class IdleDeadline(float):
     timeout: IdleTimeout
 
 
-class Silence(enum.Enum):
-    """What counts as a sign of life from the leader when the reply to a request is overdue."""
+class Liveness(enum.Enum):
+    """What proves that the leader is alive when a reply is overdue."""
 
-    #: The leader has committed something. It would answer "accepted" even if it were cut off from its followers.
+    #: A recent commit. "Accepted" is not enough: a leader that is partitioned from its followers sends that too.
     COMMITS = enum.auto()
-    #: The leader has answered anything. Then the request is sent again.
+    #: Any recent reply. The overdue request is then retransmitted.
     REPLIES = enum.auto()
-    #: As REPLIES, but the request is not sent to the same peer again, because the peer may have acted on it.
+    #: Like REPLIES, but without retransmission, because the request may not be idempotent.
     REPLIES_ONCE = enum.auto()
 
 
-class Request:
-    """One message of a client, and the sink for its outcome.
+class RequestContext(Protocol):
+    """The part of `ClientSession` that requests use. The members are documented there."""
 
-    ``frames`` is the message, starting with its id. If the id is empty, the session chooses one. ``deadline`` is in
-    seconds of the session's clock. The other attributes belong to the session: ``live`` is True from the start to the
-    end of the request. ``touched`` is when it was last sent or accepted. ``sequence`` is its position among all
-    messages of the current connection. ``number`` is its position among all requests of the session. ``twins`` are
-    other requests with the same id, which get the same outcome.
+    link: int
+    url: str | None
+    secret: bytes
+    follows_leader: bool
+    has_keys: bool
+    is_zmqraft: bool
+    read_index_link: int
+
+    def finish(self, request: Request, result: object) -> None: ...
+    def committed(self, request: Request, index: int, now: float) -> None: ...
+    def fail(self, request: Request, error: Exception) -> None: ...
+    def cancel(self, request: Request) -> bool: ...
+    def replace(self, request: Request, others: Sequence[Request], now: float) -> None: ...
+    def not_leader(self, request: Request, leader_id: str | None, now: float) -> None: ...
+    def learn(self, peers: Sequence[tuple[str, str]]) -> None: ...
+    def change_id(self, request: Request, frames: list[bytes]) -> None: ...
+    def send(self, frames: list[bytes], request: Request | None = None) -> None: ...
+    def resend(self, request: Request, now: float) -> None: ...
+    def await_reply(self, request: Request, now: float) -> None: ...
+    def stop_waiting(self, request: Request) -> None: ...
+
+
+class Request:
+    """A client message and the sink for its outcome.
+
+    Attributes:
+        frames: The message, starting with its id. If the id is empty, the session assigns one.
+        sink: Receives the outcome.
+        deadline: When the request times out, on the session's clock.
+        live: Whether the request is pending. The session maintains this and the following attributes.
+        touched_at: When the request was last sent or accepted.
+        number: Its position among all requests of the session.
+        sequence: Its position among all messages sent on the current connection.
+        duplicates: Other requests with the same id, which share its outcome.
     """
 
-    __slots__ = ("deadline", "frames", "live", "number", "sequence", "sink", "touched", "twins")
+    __slots__ = ("deadline", "duplicates", "frames", "live", "number", "sequence", "sink", "touched_at")
 
-    silence: ClassVar[Silence] = Silence.REPLIES
+    liveness: ClassVar[Liveness] = Liveness.REPLIES
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
         self.frames = frames
         self.sink = sink
         self.deadline = deadline
         self.live = False
-        self.touched = 0.0
+        self.touched_at = 0.0
         self.number = 0
         self.sequence = 0
-        self.twins: list[Request] | None = None
+        self.duplicates: list[Request] | None = None
 
     @property
     def id(self) -> bytes:
-        """The id of the message, or empty bytes if it has none yet."""
+        """The message id, or empty bytes if none is assigned yet."""
         return self.frames[0]
 
-    def prepare(self, session: ClientSession, now: float) -> bool:
-        """Called each time before the request is sent. Return False if it should not be sent now."""
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        """Prepare for each transmission. Return False if the request must not be sent now."""
         return True
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
-        """Handle a reply, given its frames after the id. Raises RemoteProtocolError if it is malformed."""
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
+        """Handle the frames of a reply, without the id. Raises RemoteProtocolError if they are malformed."""
         raise NotImplementedError
 
-    def ended(self, session: ClientSession) -> None:
-        """Clean up. Called after the session has removed the request."""
+    def ended(self, session: RequestContext) -> None:
+        """Clean up after the session has removed the request."""
 
-    def singles(self) -> Sequence[Request]:
-        """Return a request for each caller: this one, unless it has the updates of several."""
+    def unbatch(self) -> Sequence[Request]:
+        """Return one request per caller. That is only this request, unless it is a batch."""
         return (self,)
 
-    def abandon(self, session: ClientSession) -> None:
-        """Called when a caller has cancelled the request."""
+    def abandon(self, session: RequestContext) -> None:
+        """Handle cancellation by a caller."""
         session.cancel(self)
 
     def timeout_message(self) -> str:
-        """Return the message of the error that is raised when the deadline passes."""
-        return "there was no reply before the deadline. The request changes nothing, so you can repeat it."
+        """Return the message for RequestTimeoutError."""
+        return "the request timed out. It is read-only, so it is safe to retry."
 
 
 class UpdateRequest(Request):
@@ -223,18 +262,18 @@ class UpdateRequest(Request):
 
     __slots__ = ()
 
-    silence = Silence.COMMITS
+    liveness = Liveness.COMMITS
 
     def __init__(
         self, secret: bytes, request_id: bytes, data: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf
     ) -> None:
-        """Raises LocalProtocolError if the id does not have 12 bytes, or the data is empty or not bytes."""
+        """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or the data is empty or not bytes."""
         if not data:
-            raise LocalProtocolError("the update is empty, and peers ignore those: send at least one byte")
+            raise LocalProtocolError("the update is empty: send at least one byte, because peers ignore empty updates")
         frames = Protocols.REQUEST_UPDATE.encode_request(REQUEST_UPDATE, secret, data)
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(frames)
         if not ok:
             if reason is not None:
@@ -250,25 +289,25 @@ class UpdateRequest(Request):
 
     def timeout_message(self) -> str:
         return (
-            f"the update with request id {self.id.hex()} was not confirmed before its deadline, and may or may not be"
-            " in the log. To be sure, repeat it with the same request id."
+            f"the update with request id {self.id.hex()} timed out, and may or may not have been committed."
+            " Retry it with the same request id."
         )
 
 
 class BatchSink(ResultSink, Protocol):
-    """Gets the outcome of updates in one message. The result is the index of the last one; the others are before it."""
+    """Receives the outcome of a batch. The result is the last index; the indexes of a batch are consecutive."""
 
     def begin(self, request: Request, /) -> None:
-        """Note that this request has all the updates."""
+        """Record the request that carries the batch."""
 
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
-        """Give each update a sink of its own, because now they are sent one by one. Return those that are wanted."""
+        """Assign a sink to each update of a batch that is being split. Return those that are not cancelled."""
 
 
 class BatchUpdateRequest(UpdateRequest):
-    """Updates: several updates in one message.
+    """Updates (an extension): a batch of updates in one message.
 
-    If the leader does not know this message, or does not take the updates together, each gets a request of its own.
+    If the leader does not support batches or rejects this one, it is split into one request per update.
     """
 
     __slots__ = ("_abandoned_count", "_count")
@@ -278,26 +317,26 @@ class BatchUpdateRequest(UpdateRequest):
     def __init__(
         self, secret: bytes, updates: Sequence[tuple[bytes, bytes]], sink: BatchSink, deadline: float = math.inf
     ) -> None:
-        """``updates`` are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
+        """Encode ``updates``, which are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
         frames = Protocols.UPDATES.encode_request(UPDATES, secret, *pack_updates(updates))
         Request.__init__(self, [new_request_id(), *frames], sink, deadline)
         self._count = len(updates)
         self._abandoned_count = 0
 
-    def prepare(self, session: ClientSession, now: float) -> bool:
+    def prepare(self, session: RequestContext, now: float) -> bool:
         if session.is_zmqraft and not self._abandoned_count:
             return True
-        session.replace(self, self.singles(), now)
+        session.replace(self, self.unbatch(), now)
         return False
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         ok, value = Protocols.UPDATES.decode_response(frames)
         if not ok and value is ABSENT:
-            session.replace(self, self.singles(), now)
+            session.replace(self, self.unbatch(), now)
         else:
             super().receive(frames, session, now)
 
-    def singles(self) -> Sequence[UpdateRequest]:
+    def unbatch(self) -> Sequence[UpdateRequest]:
         _, _, secret, table, data = self.frames
         return self.sink.split(
             [
@@ -306,33 +345,28 @@ class BatchUpdateRequest(UpdateRequest):
             ]
         )
 
-    def abandon(self, session: ClientSession) -> None:
+    def abandon(self, session: RequestContext) -> None:
         self._abandoned_count += 1
         if self._abandoned_count == self._count:
             session.cancel(self)
 
 
 class ConfigUpdateRequest(Request):
-    """ConfigUpdate: change the members of the cluster. The result is the index of the entry that began the change."""
+    """ConfigUpdate: change the cluster membership. The result is the index of the entry that starts the change."""
 
     __slots__ = ("peers",)
 
-    silence = Silence.COMMITS
+    liveness = Liveness.COMMITS
 
     def __init__(
-        self,
-        secret: bytes,
-        request_id: bytes,
-        peers: Sequence[tuple[str, str]],
-        sink: ResultSink = NO_SINK,
-        deadline: float = math.inf,
+        self, secret: bytes, request_id: bytes, peers: Sequence[tuple[str, str]], sink: ResultSink = NO_SINK
     ) -> None:
-        """Raises LocalProtocolError if the id does not have 12 bytes, or the peers are not pairs of strings."""
+        """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or a peer is not a string pair."""
         frames = Protocols.CONFIG_UPDATE.encode_request(CONFIG_UPDATE, secret, [list(peer) for peer in peers])
-        super().__init__([encode_request_id(request_id), *frames], sink, deadline)
+        super().__init__([encode_request_id(request_id), *frames], sink)
         self.peers = peers
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         status, value = Protocols.CONFIG_UPDATE.decode_response(frames)
         if status == CONFIG_NOT_LEADER:
             session.not_leader(self, decode_leader_id(value), now)
@@ -354,73 +388,64 @@ class ConfigUpdateRequest(Request):
 
     def timeout_message(self) -> str:
         return (
-            f"the membership change with request id {self.id.hex()} was not confirmed before its deadline, and may or"
-            " may not happen. To be sure, repeat it with the same request id."
+            f"the membership change with request id {self.id.hex()} timed out, and may or may not take effect."
+            " Retry it with the same request id."
         )
 
 
 class ConsumerRequest(ConfigUpdateRequest):
-    """ConsumerUpdate: keep the entries after an index for a consumer, or none if that is None."""
+    """ConsumerUpdate: retain the entries after ``index`` for a consumer, or remove the consumer if it is None."""
 
     __slots__ = ()
 
-    def __init__(
-        self,
-        secret: bytes,
-        request_id: bytes,
-        name: str,
-        index: int | None,
-        sink: ResultSink = NO_SINK,
-        deadline: float = math.inf,
-    ) -> None:
-        super().__init__(secret, request_id, (), sink, deadline)
+    def __init__(self, secret: bytes, name: str, index: int | None, sink: ResultSink = NO_SINK) -> None:
+        super().__init__(secret, new_request_id(), (), sink)
         self.frames[1:] = Protocols.CONSUMER_UPDATE.encode_request(CONSUMER_UPDATE, secret, name, index)
 
 
 class _Query(Request):
-    """A request without arguments that changes nothing."""
+    """A read-only request with fixed arguments."""
 
     __slots__ = ()
 
     protocol: ClassVar[FramesProtocol]
-    message_type: ClassVar[bytes]
+    arguments: ClassVar[tuple[object, ...]] = ()
 
     def __init__(self, secret: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
-        super().__init__([b"", *self.protocol.encode_request(self.message_type, secret)], sink, deadline)
+        frames = self.protocol.encode_request(self.protocol.message_type, secret, *self.arguments)
+        super().__init__([b"", *frames], sink, deadline)
 
 
-class ClusterInfoRequest(Request):
+class ClusterInfoRequest(_Query):
     """RequestConfig. The result is a `ClusterInfo`."""
 
     __slots__ = ()
 
-    def __init__(self, secret: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
-        frames = Protocols.REQUEST_CONFIGURATION.encode_request(REQUEST_CONFIG, secret, False)
-        super().__init__([b"", *frames], sink, deadline)
+    protocol = Protocols.REQUEST_CONFIGURATION
+    arguments = (False,)
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         info = decode_cluster_info(frames)
         if session.follows_leader and not info.is_leader:
             session.not_leader(self, info.leader_id, now)
         else:
             session.learn(info.peers)
             if session.has_keys:
-                # The cluster itself says that these members take connections without encryption.
+                # A member that is advertised without a key accepts unencrypted connections.
                 peers = tuple((peer_id, url if "?" in url else with_key(url, NO_KEY)) for peer_id, url in info.peers)
                 info = replace(info, peers=peers)
             session.finish(self, info)
 
 
-class LogInfoRequest(Request):
+class LogInfoRequest(_Query):
     """RequestLogInfo. The result is a `LogInfo`."""
 
     __slots__ = ()
 
-    def __init__(self, secret: bytes, sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
-        frames = Protocols.REQUEST_LOG_STATUS.encode_request(REQUEST_LOG_INFO, secret, "")
-        super().__init__([b"", *frames], sink, deadline)
+    protocol = Protocols.REQUEST_LOG_STATUS
+    arguments = ("",)
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         is_leader, leader_id, *others = Protocols.REQUEST_LOG_STATUS.decode_response(frames)
         if not isinstance(others[-2], dict):
             others[-2] = {}  # a peer of zmq-raft
@@ -432,14 +457,13 @@ class LogInfoRequest(Request):
 
 
 class BroadcastUrlRequest(_Query):
-    """The url at which a peer publishes while it leads. The result is None if it does not publish."""
+    """RequestBroadcastUrl. The result is the URL of the peer's publisher, or None if it has none."""
 
     __slots__ = ()
 
     protocol = Protocols.REQUEST_BROADCAST_URL
-    message_type = REQUEST_BROADCAST_URL
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         (url,) = Protocols.REQUEST_BROADCAST_URL.decode_response(frames)
         session.finish(self, url or None)
 
@@ -449,7 +473,7 @@ class MessageRequest(Request):
 
     __slots__ = ()
 
-    silence = Silence.REPLIES_ONCE
+    liveness = Liveness.REPLIES_ONCE
 
     def __init__(
         self,
@@ -459,45 +483,39 @@ class MessageRequest(Request):
         sink: ResultSink = NO_SINK,
         deadline: float = math.inf,
     ) -> None:
-        """Raises LocalProtocolError if the type is empty, or a frame is not bytes."""
+        """Encode the request. Raises LocalProtocolError if the type is empty or a frame is not bytes."""
         parts = [message_type, *frames]
         if not message_type or not all(isinstance(part, bytes) for part in parts):
-            raise LocalProtocolError("the type of a message must be at least one byte, and all frames must be bytes")
+            raise LocalProtocolError("the message type must not be empty, and all frames must be bytes")
         super().__init__([b"", message_type, secret, *frames], sink, deadline)
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         session.finish(self, list(frames))
 
     def timeout_message(self) -> str:
-        return f"no reply to the message of type {self.frames[1]!r} before the deadline. The peer may have acted on it."
+        return f"the message of type {self.frames[1]!r} timed out. The peer may have processed it."
 
 
 class ProtocolRequest(Request):
-    """Any message of `Protocols`. The result is the values of the first reply."""
+    """Any request defined in `Protocols`. The result is the decoded values of the first reply."""
 
     __slots__ = ("_protocol",)
 
-    silence = Silence.REPLIES_ONCE
+    liveness = Liveness.REPLIES_ONCE
 
     def __init__(
-        self,
-        protocol: FramesProtocol,
-        secret: bytes,
-        values: Sequence[Any],
-        request_id: bytes | None = None,
-        sink: ResultSink = NO_SINK,
-        deadline: float = math.inf,
+        self, protocol: FramesProtocol, secret: bytes, values: Sequence[Any], request_id: bytes | None
     ) -> None:
-        """``values`` are the values after the secret. Raises LocalProtocolError if they do not fit the message."""
+        """Encode ``values``, the fields after the secret. Raises LocalProtocolError if they do not match the schema."""
         if protocol.message_type is None:
             raise LocalProtocolError(f"{protocol.name} is not a request that clients can send")
         frames = protocol.encode_request(protocol.message_type, secret, *values)
         if request_id is None:
             request_id = new_request_id() if protocol.message_type in _WITH_REQUEST_ID else b""
-        super().__init__([request_id, *frames], sink, deadline)
+        super().__init__([request_id, *frames])
         self._protocol = protocol
 
-    def receive(self, frames: Sequence[bytes], session: ClientSession, now: float) -> None:
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         session.finish(self, self._protocol.decode_response(frames))
 
     timeout_message = MessageRequest.timeout_message
@@ -513,7 +531,7 @@ def decode_cluster_info(frames: Sequence[bytes]) -> ClusterInfo:
 
 
 def decode_leader_id(value: object) -> str | None:
-    """Decode the leader id of a reply. Return None if the peer knows no leader. Raises RemoteProtocolError."""
+    """Decode the leader id in a reply, or return None if there is none. Raises RemoteProtocolError."""
     if value is None or value is ABSENT:
         return None
     if not isinstance(value, str):
@@ -532,16 +550,16 @@ def _decode_index(value: object) -> int:
 
 
 def _expired(request: Request) -> RequestExpiredError:
-    """Say what is wrong: the clock of this machine, that of the leader, or the id itself."""
+    """Return an error that distinguishes clock skew from an id that is really out of range."""
     age_s = request_id_age_s(request.id)
-    if abs(age_s) < _FRESH_S:
-        reason = "It is new, so the clock of this machine or that of the leader is wrong. See the leader's log."
+    if abs(age_s) < _FRESH_ID_AGE_S:
+        reason = "It is recent, so the clock of this host or of the leader is wrong. See the leader's log."
     elif age_s < 0:
-        reason = f"Its time is {-age_s:.0f} s ahead of this machine's clock. Create ids with the current time."
+        reason = f"Its timestamp is {-age_s:.0f} s ahead of this host's clock. Create ids with the current time."
     else:
         reason = (
             f"It is {age_s:.0f} s old, so the leader may have forgotten whether the update was applied. Check that "
-            "before you make the update again with a new id."
+            "before you retry it with a new id."
         )
     return RequestExpiredError(f"the leader refused request id {request.id.hex()}. {reason}")
 

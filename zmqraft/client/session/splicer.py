@@ -1,4 +1,4 @@
-"""Merges published and fetched entries into one log without gaps or duplicates."""
+"""Merges published and fetched entries into one sequence without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -9,55 +9,54 @@ from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
 
 class Splicer:
-    """Returns entries in order. ``position`` is the index of the last one, or of the last complete snapshot.
+    """A reorder buffer for entries. ``position`` is the index of the last entry or complete snapshot returned.
 
-    Published entries that come too early are kept aside while there is room. Otherwise they are dropped, because they
-    can be fetched.
+    Published entries beyond a gap are buffered, up to ``buffer_size_max`` bytes or one larger message. The rest are
+    dropped, because they can be fetched later.
     """
 
-    def __init__(self, position: int, aside_size_max: int) -> None:
-        """Up to ``aside_size_max`` bytes of entries are kept aside, or one larger message."""
+    def __init__(self, position: int, buffer_size_max: int) -> None:
         self.position = position
         #: The highest index that any peer is known to have applied.
         self.known_index = position
         #: Sorted by index, all after the position, possibly with gaps.
-        self._aside: deque[EntryBatch] = deque()
-        self._aside_size = 0
-        self._aside_size_max = aside_size_max
+        self._buffered: deque[EntryBatch] = deque()
+        self._buffered_size = 0
+        self._buffer_size_max = buffer_size_max
 
     @property
     def behind(self) -> bool:
-        """Whether there are entries that were not returned yet."""
+        """Whether there are applied entries that have not been returned yet."""
         return self.position < self.known_index
 
     @property
     def gap(self) -> bool:
-        """Whether entries have to be fetched before anything else can be returned."""
-        return self.behind and not (self._aside and self._aside[0].first_index <= self.position + 1)
+        """Whether entries must be fetched before any more can be returned."""
+        return self.behind and not (self._buffered and self._buffered[0].first_index <= self.position + 1)
 
     @property
     def gap_end(self) -> int | None:
-        """The last index that has to be fetched before the entries kept aside, or None if there are no such entries."""
-        return self._aside[0].first_index - 1 if self._aside else None
+        """The last index before the buffered entries, or None if the buffer is empty."""
+        return self._buffered[0].first_index - 1 if self._buffered else None
 
-    def heard_of(self, index: int) -> None:
-        """Note that a peer has applied the entry at ``index``."""
+    def observe_index(self, index: int) -> None:
+        """Record that a peer has applied the entry at ``index``."""
         self.known_index = max(self.known_index, index)
 
     def published(self, batch: EntryBatch) -> None:
-        """Keep published entries until `take` returns them."""
-        self.heard_of(batch.last_index)
-        end = self._aside[-1].last_index if self._aside else max(batch.first_index - 1, self.position)
+        """Buffer published entries until `take` returns them."""
+        self.observe_index(batch.last_index)
+        end = self._buffered[-1].last_index if self._buffered else max(batch.first_index - 1, self.position)
         new = batch.slice(end + 1, batch.last_index)
-        if new and (not self._aside or self._aside_size + new.size <= self._aside_size_max):
-            self._aside.append(new)
-            self._aside_size += new.size
+        if new and (not self._buffered or self._buffered_size + new.size <= self._buffer_size_max):
+            self._buffered.append(new)
+            self._buffered_size += new.size
 
     def take(self) -> EntryBatch | None:
-        """Return the next published entries, or None if others have to come first."""
-        while self._aside and self._aside[0].first_index <= self.position + 1:
-            batch = self._aside.popleft()
-            self._aside_size -= batch.size
+        """Return the next buffered entries, or None if there are none or a gap precedes them."""
+        while self._buffered and self._buffered[0].first_index <= self.position + 1:
+            batch = self._buffered.popleft()
+            self._buffered_size -= batch.size
             new = batch.slice(self.position + 1, batch.last_index)
             if new:
                 self.position = new.last_index
@@ -71,11 +70,11 @@ class Splicer:
                 return None
             if item.is_last:
                 self.position = item.index
-            self.heard_of(item.index)
+            self.observe_index(item.index)
             return item
         new = item.slice(self.position + 1, item.last_index)
         if not new or new.first_index != self.position + 1:
             return None
         self.position = new.last_index
-        self.heard_of(new.last_index)
+        self.observe_index(new.last_index)
         return new

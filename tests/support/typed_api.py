@@ -1,4 +1,4 @@
-"""A typed program that uses the public API. It never runs: test_typing.py checks it with mypy."""
+"""Typed usage of the public API. It is never run; test_typing.py checks it with mypy."""
 
 from __future__ import annotations
 
