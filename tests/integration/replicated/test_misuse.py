@@ -36,7 +36,7 @@ def new_peer(*arguments: Any, **options: Any) -> Peer:
         (lambda: new_peer("b", URLS, Counter()), r"'b' is not in the list of peers \(a\)"),
         (lambda: new_peer("a", URLS, Counter(), timeout="3"), "must be a positive number of seconds, not '3'"),
         (lambda: Observer({}, Counter(), secret="sekret"), r"must be a dict .*, not \{\}"),
-        (lambda: Client([], secret="sekret"), "needs the url of at least one peer"),
+        (lambda: Client([], secret="sekret"), "needs the URL of at least one peer"),
     ],
 )
 def test_creating_a_peer_or_client(create: Callable[[], object], message: str) -> None:
