@@ -1,13 +1,8 @@
 # cython: language_level=3
-"""Checksums of what is on disk: CRC32C, and the 4 bytes that an index file stores for each entry. The compiled twin of
-storage/_checksums.py.
+"""CRC32C and the 4-byte entry checksums of index files. See the pure-Python fallback, storage/_checksums.py.
 
-The checksum of an entry covers its bytes, its index, the offset of its end in the file, and a mark from 0 to 2. So it
-fits this entry only, and only in this place. The lowest two of its 32 bits are the mark, and the others come from the
-CRC. 0 means that there is no checksum, and a checksum that would be 0 becomes 4.
-
-The CRC is computed by instructions of SSE 4.2 or ARMv8 if the processor has them, otherwise with 8 tables. Import
-either twin through `zmqraft.storage.checksums`.
+Uses SSE 4.2 or ARMv8 CRC instructions where available, and slicing-by-8 tables otherwise. Import it through
+`zmqraft.storage.checksums`.
 """
 
 from array import array
@@ -63,13 +58,13 @@ cdef extern from *:
           return (getauxval(AT_HWCAP) & (1UL << 7)) != 0; /* HWCAP_CRC32 */
         }
       #else
-        static int zr_crc_has_hardware(void) { return 1; } /* each ARM processor of Apple has it */
+        static int zr_crc_has_hardware(void) { return 1; } /* all Apple ARM CPUs have it */
       #endif
     #endif
 
     static uint32_t zr_crc_table[8][256];
 
-    /* `crc` is inverted before and after by the caller, here as in the other ones. */
+    /* In all implementations, the caller inverts `crc` before and after. */
     static uint32_t zr_crc_software(uint32_t crc, const unsigned char *data, size_t size)
     {
       for (; size >= 8; data += 8, size -= 8) {
@@ -127,7 +122,7 @@ zr_crc_choose(1)
 
 
 def _choose(hardware):
-    """Use the processor's instructions if it has them, or the tables. For tests."""
+    """Select the hardware CRC (if available) or the table-driven one. For tests."""
     zr_crc_choose(1 if hardware else 0)
 
 
@@ -137,7 +132,7 @@ cdef int64_t OFFSET_MAX = 0xFFFFFFFF
 
 
 cdef inline uint32_t slot_value(uint32_t crc, uint64_t index, uint64_t end, uint32_t mark) noexcept nogil:
-    """Return the checksum of an entry. ``crc`` is that of its bytes, still inverted."""
+    """Return an entry's checksum, given the CRC of its bytes before the final inversion."""
     cdef unsigned char[12] place
     cdef int byte
     for byte in range(8):
@@ -160,10 +155,7 @@ cdef int hold(data, Py_buffer *view) except -1:
 
 
 def crc32c(data, value=0):
-    """Return the CRC32C (Castagnoli) of ``data``.
-
-    To continue over several pieces, pass the result for the previous pieces as ``value``.
-    """
+    """Return the CRC32C (Castagnoli) of ``data``, continuing from the previous result ``value``."""
     cdef Py_buffer view
     cdef uint32_t crc
     value = PyNumber_Index(value)
@@ -177,10 +169,19 @@ def crc32c(data, value=0):
 
 
 def checksum_bytes(batch, base, mark):
-    """Return the checksums of the entries in a batch, 4 bytes for each. Only the first one gets the ``mark``, 0 to 2.
+    """Return the 4-byte checksums of a batch's entries, concatenated.
 
-    The batch's data begins ``base`` bytes after the start of the file's data. Raises ValueError if the mark is invalid
-    or an entry ends at 4 GiB or more.
+    Args:
+        batch: The entries.
+        base: Offset of the batch from the start of the file's data, in bytes.
+        mark: The mark of the first entry, 0 to 2. All other entries have mark 0.
+
+    Returns:
+        One little-endian checksum per entry.
+
+    Raises:
+        TypeError: ``batch`` is not an `EntryBatch`.
+        ValueError: The mark is invalid, or an entry ends at or beyond 4 GiB.
     """
     cdef EntryBatch entries
     cdef Py_ssize_t position
@@ -220,14 +221,22 @@ def checksum_bytes(batch, base, mark):
 
 
 def count_matching(first_index, data, ends, slots, low, high):
-    """Return how many entries match their checksums, before the first one that does not.
+    """Verify entries against their checksums, stopping at the first mismatch.
 
-    The entries are those at the positions from ``low`` up to, but not including, ``high`` of a file that starts at
-    ``first_index``. ``ends`` has the end offsets of all entries in the file, and ``slots`` has the checksums from
-    position ``low`` on. Both are arrays of type "I". ``data`` has the bytes of these entries; an entry that is not
-    completely in it does not match.
+    Args:
+        first_index: Index of the file's first entry.
+        data: The bytes of the entries to verify. An incomplete entry is a mismatch.
+        ends: End offsets of all entries in the file, as an array of type ``"I"``.
+        slots: Stored checksums from position ``low`` on, as an array of type ``"I"``.
+        low: First position to verify.
+        high: Position to stop at (exclusive).
 
-    Raises ValueError if a position is not in the arrays.
+    Returns:
+        The number of leading entries that match.
+
+    Raises:
+        TypeError: A table is not an array of type ``"I"``.
+        ValueError: A position is out of range.
     """
     cdef Py_buffer bytes_view, ends_view, slots_view
     cdef const uint32_t *end_of
@@ -276,10 +285,22 @@ def count_matching(first_index, data, ends, slots, low, high):
 
 
 def find_end(index, data, start, low, high, step, slot):
-    """Return the offset at which an entry ends, found by its checksum, or None.
+    """Search for the end offset at which an entry matches its checksum.
 
-    This tries ``low``, ``low + step`` and so on, below ``high`` and within ``data``, and returns the first offset that
-    matches. ``data`` has the bytes of the file's data from ``start`` on, where the entry begins.
+    Args:
+        index: The entry's index.
+        data: The file's data from ``start`` on.
+        start: The entry's start offset.
+        low: First candidate offset.
+        high: Offset to stop at (exclusive).
+        step: Distance between candidates.
+        slot: The stored checksum.
+
+    Returns:
+        The first matching offset within ``data``, or None.
+
+    Raises:
+        ValueError: An argument is out of range.
     """
     cdef Py_buffer view
     cdef uint64_t entry_index

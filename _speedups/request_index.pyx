@@ -1,8 +1,8 @@
 # cython: language_level=3
-"""Finds the log entry that holds a request id. The compiled twin of storage/_request_index.py, which explains it.
+"""Map request ids to log indexes for deduplication. See the pure-Python fallback, storage/_request_index.py.
 
-An id costs at most 64 bytes: 20 for its record, and 8 for each slot of a hash table that is 1/4 to 3/4 full. Import
-either twin through `zmqraft.storage.request_index`.
+An id takes at most 64 bytes: 20 for its record, plus 8 per slot of a hash table with a load factor of 1/4 to 3/4.
+Import it through `zmqraft.storage.request_index`.
 """
 
 import os
@@ -32,16 +32,16 @@ cdef extern from *:
 cdef enum:
     _ID_SIZE = 12
     _CHECKPOINT = 2
-    # The size of each record that `RequestIndex.packed` returns: the id, then the index, least significant byte first.
+    # Size of a `RequestIndex.packed` record: the id, then the little-endian index.
     _RECORD_SIZE = 20
     _RECORDS_IN_BLOCK = 512
     _SLOTS_MIN = 64
     _DIRECTORY_MIN = 8
-    # As in the pure twin.
+    # Same as in the pure-Python fallback.
     _RECENT_COUNT = 16
     _FORGOTTEN_MAX = 65536
     _WINDOW_MIN = 60
-    # How many entries ahead slots are fetched into the cache.
+    # Prefetch distance, in entries.
     _AHEAD_COUNT = 16
 
 cdef uint64_t TAG_COUNT = 0xFFFFFFFF
@@ -50,7 +50,7 @@ cdef object _far = 1 << 62
 cdef uint64_t _INDEX_MAX = INTEGER_MAX
 cdef bint _IS_LITTLE_ENDIAN = sys.byteorder == "little"
 
-# Clients choose their ids. Without a secret in the hash, a client could choose ids that all collide.
+# Clients choose their ids, so the hash is keyed to prevent hash flooding.
 cdef uint64_t _SECRET_1 = int.from_bytes(os.urandom(8), "little")
 cdef uint64_t _SECRET_2 = int.from_bytes(os.urandom(8), "little")
 
@@ -92,7 +92,7 @@ cdef inline int64_t index_of(const Record *record) noexcept:
 
 
 cdef int64_t clipped(number) except? -1:
-    """Cut an int to the range from -2**62 to 2**62, which no time or index comes near."""
+    """Clamp an int to the range -2**62 to 2**62, far beyond any timestamp or index."""
     number = PyNumber_Index(number)
     return max(-_far, min(number, _far))
 
@@ -105,22 +105,23 @@ cdef checked_limit(limit, str name):
 
 @cython.final
 cdef class RequestIndex:
-    """Maps request ids (12 bytes) to log indexes, for STATE and CONFIG entries whose id is not all zeros.
+    """An index from 12-byte request ids to log indexes, covering STATE and CONFIG entries with a nonzero id.
 
-    An id is forgotten when entries are added whose ids are ``ttl_ms`` younger, and earlier if there are more than
-    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten. Times ahead of ``clock``, which returns seconds
-    since the epoch, do not age other ids.
+    Args:
+        ttl_ms: An id expires when ids that are this many milliseconds newer are added. None disables expiry.
+        count_max: Above this many ids, the oldest are evicted early. None means no limit.
+        clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
     """
 
     def __cinit__(self):
-        # Not 0, so that the tags wrap around early, in every test, and not only after 2**32 ids.
+        # Start near the limit, so that every test exercises tag wraparound.
         self.head = self.tail = TAG_COUNT - 700
 
     def __init__(self, ttl_ms=None, count_max=None, clock=None):
         self.clock = clock or time.time
         self.ttl_ms = checked_limit(ttl_ms, "the time to live of request ids")
         self.count_max = checked_limit(count_max, "the number of request ids")
-        # Both are cut to a value that no time and no number of ids comes near.
+        # Both are clamped far beyond any realistic value.
         self.ttl = 0 if ttl_ms is None else min(-(-ttl_ms // 1000), TAG_COUNT)
         self.bound = TAG_COUNT if count_max is None else min(count_max, TAG_COUNT)
 
@@ -136,22 +137,22 @@ cdef class RequestIndex:
 
     @property
     def forgotten_until(self):
-        """The latest time in an id that may have been forgotten, in seconds since the epoch; 0 if none was.
+        """The expiry watermark: the latest timestamp of any expired id, in seconds since the epoch.
 
-        It never goes back.
+        It is 0 until an id expires, and never decreases.
         """
         return self.forgotten
 
     @property
     def newest_seconds(self):
-        """The time in the id of the last remembered entry, in seconds since the epoch, or None if there is no entry."""
+        """The timestamp of the last indexed id, in seconds since the epoch, or None if the index is empty."""
         if self.tail > self.head:
             return seconds_of(self.record(self.tail - 1).request_id)
         return None if self.ahead is None else self.ahead.newest_seconds
 
     @property
     def memory_size(self):
-        """The memory in use, in bytes. The pure twin estimates it."""
+        """Memory usage in bytes (an estimate in the pure-Python fallback)."""
         cdef uint64_t blocks = (self.tail + _RECORDS_IN_BLOCK - 1) // _RECORDS_IN_BLOCK - self.head // _RECORDS_IN_BLOCK
         return (
             blocks * _RECORDS_IN_BLOCK * sizeof(Record)
@@ -161,7 +162,7 @@ cdef class RequestIndex:
         )
 
     def add(self, EntryBatch batch not None):
-        """Remember the ids of the next entries, and forget old ids. An id that is known keeps its index."""
+        """Index the ids of newly appended entries and expire old ids. A duplicate id keeps its first index."""
         cdef Py_ssize_t position
         cdef const unsigned char *entry
         for position in range(batch.count):
@@ -174,7 +175,7 @@ cdef class RequestIndex:
                 self.forget()
 
     cdef Range recent_seconds(self) noexcept:
-        """Return the earliest and the latest time in the newest ids. There must be at least one id."""
+        """Return the minimum and maximum timestamps of the newest ids. The index must not be empty."""
         cdef uint64_t sequence, seconds
         cdef Range times
         times.earliest = times.latest = seconds_of(self.record(self.tail - 1).request_id)
@@ -185,7 +186,7 @@ cdef class RequestIndex:
         return times
 
     cdef int forget(self) except -1:
-        """Forget old ids."""
+        """Expire old ids."""
         cdef int count
         cdef Record *oldest
         cdef uint64_t seconds
@@ -203,7 +204,7 @@ cdef class RequestIndex:
             if seconds + self.ttl < recent.earliest or (
                 self.tail - self.head > self.bound and seconds + _WINDOW_MIN < recent.earliest
             ):
-                # Not 0, which means that none was forgotten.
+                # At least 1, because 0 means that nothing has expired.
                 self.forgotten = max(self.forgotten, seconds, <uint64_t> 1)
             elif seconds > recent.latest + self.ttl:
                 if self.ahead is None:
@@ -215,10 +216,7 @@ cdef class RequestIndex:
         return 0
 
     def latest_seconds(self, last_index):
-        """Return the latest time in the ids of the entries up to ``last_index``, or 0 if there is none.
-
-        Ids from far in the future do not count.
-        """
+        """Return the latest timestamp among the ids up to ``last_index``, or 0. Far-future ids are ignored."""
         cdef int64_t last = clipped(last_index)
         cdef uint64_t sequence, seconds, end, latest = 0
         if self.tail == self.head:
@@ -233,10 +231,10 @@ cdef class RequestIndex:
         return latest
 
     def packed(self, last_index, after_seconds=-1, first_index=0):
-        """Return the ids of the entries from ``first_index`` to ``last_index`` whose time is after ``after_seconds``.
+        """Serialize the ids from ``first_index`` to ``last_index`` whose timestamp is after ``after_seconds``.
 
-        The oldest comes first. Each id has its 12 bytes and the index of its entry as 8 bytes, least significant byte
-        first.
+        Returns:
+            20-byte records in log order: the id, then its log index as 8 little-endian bytes.
         """
         cdef int64_t last = clipped(last_index), after = clipped(after_seconds), first = clipped(first_index)
         cdef uint64_t low = self.first_above(first - 1), high = self.first_above(last), sequence, index, count = 0
@@ -271,9 +269,11 @@ cdef class RequestIndex:
         return low
 
     def add_packed(self, records, last_index):
-        """Remember ids from `packed`, up to ``last_index``. Their entries must follow the known ones. Forgets no ids.
+        """Index the output of `packed` up to ``last_index``, without expiring any ids.
 
-        Raises ValueError, and adds nothing, if ``records`` is malformed.
+        Raises:
+            TypeError: ``records`` is not bytes.
+            ValueError: The records are malformed or do not follow the indexed entries. Nothing is added.
         """
         cdef int64_t until
         cdef uint64_t last, index
@@ -299,13 +299,13 @@ cdef class RequestIndex:
             self.insert_c(data + start, index)
 
     cdef uint64_t last_index(self) noexcept:
-        """Return the index of the last entry whose id is remembered, or 0."""
+        """Return the log index of the last indexed id, or 0."""
         if self.tail > self.head:
             return <uint64_t> index_of(self.record(self.tail - 1))
         return 0 if self.ahead is None else self.ahead.last_index()
 
     def refuse_until(self, seconds):
-        """Raise `forgotten_until` to at least ``seconds``, because ids up to that time were forgotten elsewhere."""
+        """Advance `forgotten_until` to at least ``seconds``, for ids that expired elsewhere."""
         cdef int64_t until = min(clipped(seconds), <int64_t> 0xFFFFFFFF)
         self.forgotten = max(<int64_t> self.forgotten, until)
 
@@ -318,7 +318,7 @@ cdef class RequestIndex:
         return self.find_c(<const unsigned char *> PyBytes_AS_STRING(request_id)) or None
 
     def truncate_after(self, index):
-        """Remove the ids of the entries above ``index``."""
+        """Remove the ids of the entries after ``index``."""
         cdef int64_t last = clipped(index)
         while self.tail > self.head and index_of(self.record(self.tail - 1)) > last:
             self.forget_last()
@@ -326,9 +326,12 @@ cdef class RequestIndex:
             self.ahead.truncate_after(index)
 
     def prune_index(self, last_index):
-        """Return the index just below the first remembered entry, or ``last_index`` if there is none.
+        """Return the index before the first indexed entry, or ``last_index`` if there is none.
 
-        Ids from far in the future do not count, because snapshots carry them.
+        Far-future ids are ignored, because snapshots carry them.
+
+        Returns:
+            The highest log index whose entry is no longer needed for deduplication.
         """
         return last_index if self.tail == self.head else index_of(self.record(self.head)) - 1
 
@@ -372,7 +375,7 @@ cdef class RequestIndex:
         return &self.blocks[number & (self.directory_size - 1)][sequence % _RECORDS_IN_BLOCK]
 
     cdef int reserve(self) except -1:
-        """Make room for one more record and its slot."""
+        """Reserve capacity for one more record and its slot."""
         if self.tail - self.head >= TAG_COUNT - 1:
             raise MemoryError()
         if 4 * (self.tail - self.head + 1) > 3 * self.slot_count:
@@ -462,7 +465,7 @@ cdef class RequestIndex:
         return 0
 
     cdef void remove_slot(self, const unsigned char *request_id) noexcept:
-        """Remove the slot of a known id, and move back the slots that it had displaced."""
+        """Remove the slot of an indexed id, using backward-shift deletion."""
         cdef uint64_t mask = self.slot_count - 1
         cdef uint64_t hole = self.slot_of(request_id, hash_of(request_id)) - self.slots
         cdef uint64_t position = hole, home
@@ -471,11 +474,11 @@ cdef class RequestIndex:
             if self.slots[position] == 0:
                 break
             home = (self.slots[position] >> 32) & mask
-            # Whether the hole is between the slot's home and its present place.
+            # Whether the hole is between the slot's home and its current position.
             if ((position - home) & mask) >= ((position - hole) & mask):
                 self.slots[hole] = self.slots[position]
                 hole = position
         self.slots[hole] = 0
-        # The record still exists here, so one less remains. Without memory for a smaller table, the large one stays.
+        # The count still includes the removed record. If shrinking fails for lack of memory, the large table stays.
         if self.slot_count > _SLOTS_MIN and 4 * (self.tail - self.head - 1) < self.slot_count:
             self.resize(self.slot_count // 2)

@@ -1,6 +1,6 @@
-"""Fuzz everything that reads files: damaged files give the original data or a clear StorageError.
+"""Fuzz all file readers: a corrupt file yields either the original data or a clear StorageError.
 
-The files come from zmq-raft (tests/compat) and from zmqraft.
+The inputs come from zmq-raft (tests/compat) and from zmqraft.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ import pytest
 
 from support.fuzzing import fuzz, mutated
 from support.golden import COMPAT
+from support.logs import read_all
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, StatePersistence
+from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.recovery.data_files import data_files, inspect_file
 from zmqraft.storage.recovery.verification import verify
 from zmqraft.testing.simulator.disk import SimulatedDisk
@@ -26,18 +28,18 @@ Files = dict[str, bytes]
 
 @pytest.fixture(autouse=True)
 def _quiet(caplog: pytest.LogCaptureFixture) -> None:
-    """Suppress thousands of log lines about damaged files during each test."""
+    """Suppress thousands of log lines about corrupt files during each test."""
     caplog.set_level(logging.CRITICAL, logger="zmqraft")
 
 
-def foreign(name: str) -> Files:
+def zmq_raft_files(name: str) -> Files:
     """Return the files of a data directory of zmq-raft."""
     root = COMPAT / "data" / name
     return {f"/data/{path.relative_to(root)}": path.read_bytes() for path in sorted(root.rglob("*")) if path.is_file()}
 
 
-def ours() -> Files:
-    """Return the files of one of our data directories, with several index files, a snapshot and a state file."""
+def zmqraft_files() -> Files:
+    """Return the files of a zmqraft data directory, with several index files, a snapshot and a state file."""
     disk = SimulatedDisk()
     log = FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk)
     for first in range(1, 30, 5):
@@ -59,24 +61,23 @@ def ours() -> Files:
 
     def walk(path: str) -> None:
         for name in disk.listdir(path):
-            below = f"{path.rstrip('/')}/{name}"
-            if disk.kind(below) == "directory":
-                walk(below)
+            child = f"{path.rstrip('/')}/{name}"
+            if disk.kind(child) == "directory":
+                walk(child)
             else:
-                handle = disk.open(below)
-                files[below] = disk.pread(handle, disk.size(handle), 0)
+                files[child] = disk.content(child)
 
     walk("/")
     return files
 
 
 ALL: dict[str, Files] = {
-    "ours": ours(),
-    **{name: foreign(name) for name in ("compacted", "multifile", "truncated", "installed")},
+    "zmqraft": zmqraft_files(),
+    **{name: zmq_raft_files(name) for name in ("compacted", "multifile", "truncated", "installed")},
 }
 STATES = [(COMPAT / "data" / name).read_bytes() for name in ("raft.pers", "raft-torn.pers")] + [
-    ALL["ours"]["/data/raft.pers"],
-    ALL["ours"]["/data/state.pers"],
+    ALL["zmqraft"]["/data/raft.pers"],
+    ALL["zmqraft"]["/data/state.pers"],
 ]
 SNAPSHOTS = [content for files in ALL.values() for path, content in files.items() if Path(path).name == "snap"]
 
@@ -84,16 +85,12 @@ SNAPSHOTS = [content for files in ALL.values() for path, content in files.items(
 def disk_of(files: Files) -> SimulatedDisk:
     disk = SimulatedDisk()
     for path, content in files.items():
-        parts = path.strip("/").split("/")
-        for depth in range(1, len(parts)):
-            folder = "/" + "/".join(parts[:depth])
-            if disk.kind(folder) is None:
-                disk.mkdir(folder)
+        ensure_directory(disk, str(Path(path).parent))
         disk.pwrite(disk.open(path, write=True, create=True), content, 0)
     return disk
 
 
-def tried(call: Callable[[], object]) -> object:
+def attempt(call: Callable[[], object]) -> object:
     """Return the result of a call, or None after an allowed error."""
     try:
         return call()
@@ -117,47 +114,35 @@ def test_logs(name: str, seed: int, fuzz_seconds: float | None) -> None:
     def check(value: object) -> None:
         assert isinstance(value, dict)
         disk = disk_of(value)
-        log = tried(lambda: FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk))
+        log = attempt(lambda: FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk))
         if isinstance(log, FileLog):
             # If a log opens, it can be read to its end, extended, and opened again.
-            read_all(log)
+            read_all(log, 1 << 20)
             last = log.last_index
             entry = LogEntry(last + 1, log.last_term + 1, EntryType.STATE, b"n" * 12, b"new")
             log.append(EntryBatch.from_entries([entry]))
             log.sync()
             log.close()
-            again = FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk)
-            assert (again.last_index, again.last_term) == (last + 1, entry.term)
-            again.close()
+            reopened = FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk)
+            assert (reopened.last_index, reopened.last_term) == (last + 1, entry.term)
+            reopened.close()
 
-    count = 40 if fuzz_seconds is None else None
-    assert fuzz_some(seed, fuzz_seconds, draw, check, count)
+    assert fuzz_some(seed, fuzz_seconds, draw, check, 40)
 
 
 def fuzz_some(
-    seed: int,
-    seconds: float | None,
-    draw: Callable[[Random], object],
-    check: Callable[[object], None],
-    count: int | None,
+    seed: int, seconds: float | None, draw: Callable[[Random], object], check: Callable[[object], None], count: int
 ) -> int:
-    """Call `fuzz`, or check a given number of inputs."""
-    if count is None:
+    """Fuzz for ``seconds``, or else check ``count`` inputs, because these targets are slow."""
+    if seconds is not None:
         return fuzz(seed, seconds, draw, check)
     for number in range(count):
-        value = draw(Random(f"{seed} {number}"))
-        check(value)
+        check(draw(Random(f"{seed} {number}")))
     return count
 
 
-def read_all(log: FileLog) -> None:
-    index = log.first_index
-    while index <= log.last_index:
-        index = log.read(index, log.last_index, 1 << 20).last_index + 1
-
-
-def test_the_tools_for_files(seed: int, fuzz_seconds: float | None) -> None:
-    files = ALL["ours"]
+def test_inspection_tools(seed: int, fuzz_seconds: float | None) -> None:
+    files = ALL["zmqraft"]
 
     def draw(random: Random) -> Files:
         path = random.choice(list(files))
@@ -166,11 +151,11 @@ def test_the_tools_for_files(seed: int, fuzz_seconds: float | None) -> None:
     def check(value: object) -> None:
         assert isinstance(value, dict)
         disk = disk_of(value)
-        tried(lambda: verify("/data", fs=disk))
-        for file in tried(lambda: list(data_files(disk, "/data"))) or []:  # type: ignore[attr-defined]
-            tried(lambda file=file: inspect_file(disk, file))
+        attempt(lambda: verify("/data", fs=disk))
+        for file in attempt(lambda: list(data_files(disk, "/data"))) or []:  # type: ignore[attr-defined]
+            attempt(lambda file=file: inspect_file(disk, file))
 
-    assert fuzz_some(seed, fuzz_seconds, draw, check, 100 if fuzz_seconds is None else None)
+    assert fuzz_some(seed, fuzz_seconds, draw, check, 100)
 
 
 def test_state_files(seed: int, fuzz_seconds: float | None) -> None:
@@ -183,7 +168,7 @@ def test_state_files(seed: int, fuzz_seconds: float | None) -> None:
             lambda fs: RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"secret", fs=fs),
             lambda fs: StatePersistence.open("/data/raft.pers", fs=fs),
         ):
-            state = tried(lambda o=open_state: o(disk_of({"/data/raft.pers": content})))
+            state = attempt(lambda o=open_state: o(disk_of({"/data/raft.pers": content})))
             if isinstance(state, RaftPersistence):
                 term = state.current_term
                 state.update_vote(term + 1, "9")
@@ -202,11 +187,11 @@ def test_snapshots(seed: int, fuzz_seconds: float | None) -> None:
     def check(content: object) -> None:
         assert isinstance(content, bytes)
         disk = disk_of({"/data/snap": content})
-        tried(lambda: SnapshotFile.peek("/data/snap", fs=disk))
-        snapshot = tried(lambda: SnapshotFile.open("/data/snap", fs=disk))
+        attempt(lambda: SnapshotFile.peek("/data/snap", fs=disk))
+        snapshot = attempt(lambda: SnapshotFile.open("/data/snap", fs=disk))
         if isinstance(snapshot, SnapshotFile):
             assert len(b"".join(snapshot.chunks())) == snapshot.size
-            tried(lambda: snapshot.context)
+            attempt(lambda: snapshot.context)
             snapshot.close()
 
     assert fuzz(seed, fuzz_seconds, draw, check)

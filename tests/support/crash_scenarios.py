@@ -1,4 +1,4 @@
-"""Workloads for `support.crashes`: install a leader's snapshot, repair damaged entries, and change the members."""
+"""Workloads for `support.crashes`: snapshot installation, repair of corrupt entries, and membership changes."""
 
 from __future__ import annotations
 
@@ -13,18 +13,6 @@ from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries
 from zmqraft.testing.simulator.disk import SimulatedDisk
-
-__all__ = [
-    "PEERS",
-    "change_scenario",
-    "finish_scenario",
-    "install_scenario",
-    "open_log",
-    "open_repaired",
-    "open_state",
-    "repair_scenario",
-    "snapshot_data",
-]
 
 PEERS = [(str(number), f"tcp://host-{number}.example.org:8047") for number in range(1, 20)]
 
@@ -41,18 +29,18 @@ def snapshot_data(index: int) -> bytes:
     return b"state after %d " % index * 100
 
 
-# --- a leader's snapshot ----------------------------------------------------------------------------------------------
+# --- snapshot installation --------------------------------------------------------------------------------------------
 
 
 class InstallOracle(LogOracle):
-    """Also records snapshots. ``durable`` has the entries above the current snapshot."""
+    """Also tracks snapshots. ``durable`` has the entries above the current snapshot."""
 
     def __init__(self) -> None:
         super().__init__()
         self.snapshots = {0}
         self.before: list[LogEntry] = []
 
-    def is_right(self, log: FileLog) -> None:
+    def check_log(self, log: FileLog) -> None:
         index = log.snapshot.index
         assert index in self.snapshots
         found = read_all(log, 100_000)
@@ -66,12 +54,12 @@ class InstallOracle(LogOracle):
 
 
 #: A request id below the snapshot that only the leader's log contained.
-LEADERS_ID = request_id_at(1_700_000_002, 77)
+LEADER_ONLY_ID = request_id_at(1_700_000_002, 77)
 
 
 def install(log: FileLog, index: int, term: int) -> None:
     data = snapshot_data(index)
-    context = SnapshotContext(PEERS[:3], 2, LEADERS_ID + (2).to_bytes(8, "little"), 1_600_000_000)
+    context = SnapshotContext(PEERS[:3], 2, LEADER_ONLY_ID + (2).to_bytes(8, "little"), 1_600_000_000)
     receiver = log.begin_receive(index, term, len(data), context)
     for at in range(0, len(data), 700):
         receiver.write(data[at : at + 700])
@@ -80,66 +68,66 @@ def install(log: FileLog, index: int, term: int) -> None:
 
 def install_scenario(index: int, term: int) -> Scenario:
     """Install a leader's snapshot over 20 durable entries of term 1 and 3 that are not durable."""
-    gives_way = (index, term) != (12, 1)
+    replaces_log = (index, term) != (12, 1)
 
-    def prepare(fs: SimulatedDisk, told: InstallOracle) -> None:
+    def prepare(fs: SimulatedDisk, oracle: InstallOracle) -> None:
         log = open_log(fs, 8)
-        told.append(log, 20, 1, 10)
-        told.sync(log)
-        told.before = told.durable
+        oracle.append(log, 20, 1, 10)
+        oracle.sync(log)
+        oracle.before = oracle.durable
         log.close()
 
-    def run(fs: FileSystem, told: InstallOracle) -> None:
+    def run(fs: FileSystem, oracle: InstallOracle) -> None:
         log = open_log(fs, 8)
-        told.append(log, 3, 1, 10)
-        told.snapshots.add(index)
-        if gives_way:
-            told.durable = []
+        oracle.append(log, 3, 1, 10)
+        oracle.snapshots.add(index)
+        if replaces_log:
+            oracle.durable = []
         install(log, index, term)
-        told.snapshots = {index}
-        told.durable = read_all(log)
-        assert len(told.durable) == (0 if gives_way else 11)
-        told.append(log, 9, term, 30)
-        told.sync(log)
+        oracle.snapshots = {index}
+        oracle.durable = read_all(log)
+        assert len(oracle.durable) == (0 if replaces_log else 11)
+        oracle.append(log, 9, term, 30)
+        oracle.sync(log)
         log.close()
 
-    def check(disk: SimulatedDisk, told: InstallOracle) -> None:
+    def check(disk: SimulatedDisk, oracle: InstallOracle) -> None:
         log = open_log(disk, 8, must_exist=True)
         assert disk.kind("/data/log.replaced") is None
-        told.is_right(log)
+        oracle.check_log(log)
         assert not [name for name in disk.listdir("/data") if name.startswith("snap.")]
         at = log.snapshot.index
-        assert log.find_request(LEADERS_ID) == (2 if at and gives_way else None)
-        assert log.find_request(told.before[0].request_id) == (None if at and gives_way else 1)
+        assert log.find_request(LEADER_ONLY_ID) == (2 if at and replaces_log else None)
+        assert log.find_request(oracle.before[0].request_id) == (None if at and replaces_log else 1)
         assert log.term_at(at) == log.snapshot.term
         assert all(term_at >= log.snapshot.term for _, term_at in log.term_runs())
-        told.snapshots.add(100)
+        oracle.snapshots.add(100)
         install(log, 100, 9)
-        told.append(log, 3, 9, 30)
+        oracle.append(log, 3, 9, 30)
         log.sync()
-        again = open_log(disk.crash(), 8)
-        assert (again.snapshot.index, [entry.index for entry in read_all(again)]) == (100, [101, 102, 103])
-        told.is_right(again)
-        again.close()
+        reopened = open_log(disk.crash(), 8)
+        assert (reopened.snapshot.index, [entry.index for entry in read_all(reopened)]) == (100, [101, 102, 103])
+        oracle.check_log(reopened)
+        reopened.close()
         log.close()
 
     return prepare, run, InstallOracle, check
 
 
 def finish_scenario() -> Scenario:
-    """Open a log below its snapshot, which a crash has left before the log was replaced."""
+    """Open a log that ends before its snapshot, as a crash during snapshot installation leaves it."""
 
-    def prepare(fs: SimulatedDisk, told: LogOracle) -> None:
+    def prepare(fs: SimulatedDisk, oracle: LogOracle) -> None:
         log = open_log(fs, 4)
-        told.append(log, 9, 1)
-        told.sync(log)
+        oracle.append(log, 9, 1)
+        oracle.sync(log)
         log.close()
         SnapshotFile.create("/data/snap", 100, 4, [b"state"], fs=fs).close()
 
-    def run(fs: FileSystem, told: LogOracle) -> None:
+    def run(fs: FileSystem, oracle: LogOracle) -> None:
         open_log(fs, 4).close()
 
-    def check(disk: SimulatedDisk, told: LogOracle) -> None:
+    def check(disk: SimulatedDisk, oracle: LogOracle) -> None:
         log = open_log(disk, 4, must_exist=True)
         assert log.snapshot.read(0, 100) == b"state"
         assert (log.first_index, log.last_index, log.last_term) == (101, 100, 4)
@@ -148,34 +136,34 @@ def finish_scenario() -> Scenario:
     return prepare, run, LogOracle, check
 
 
-# --- damaged entries that are put back --------------------------------------------------------------------------------
+# --- repair -----------------------------------------------------------------------------------------------------------
 
 
 def open_repaired(
     fs: FileSystem, entries: list[LogEntry], capacity: int, runs: list[tuple[int, int]] | None = None
 ) -> FileLog:
-    """Open a log as a peer does that can fetch these entries from others. ``runs`` gets the ranges that it fetched."""
+    """Open a log, repairing it from ``entries`` as if they came from other peers. Repaired ranges go in ``runs``."""
     runs = [] if runs is None else runs
     while True:
         try:
             return open_log(fs, capacity)
         except CorruptionError as error:
-            damage = find_corrupt_entries(error, fs=fs)
-            if damage is None:
+            corrupt = find_corrupt_entries(error, fs=fs)
+            if corrupt is None:
                 raise
-            assert (damage.first, damage.last) not in runs
-            runs.append((damage.first, damage.last))
-            repair_entries(damage.path, batch_of(*entries[damage.first - 1 : damage.last]), fs=fs)
+            assert (corrupt.first, corrupt.last) not in runs
+            runs.append((corrupt.first, corrupt.last))
+            repair_entries(corrupt.path, batch_of(*entries[corrupt.first - 1 : corrupt.last]), fs=fs)
 
 
 def repair_scenario(*, closed: bool) -> Scenario:
     """Repair three adjacent entries, a single entry and an offset."""
 
-    def prepare(fs: SimulatedDisk, told: LogOracle) -> None:
+    def prepare(fs: SimulatedDisk, oracle: LogOracle) -> None:
         log = open_log(fs, 64)
         for _ in range(3):
-            told.append(log, 10, 1, 60)
-            told.sync(log)
+            oracle.append(log, 10, 1, 60)
+            oracle.sync(log)
         if closed:
             log.close()
         path = "/data/log/00000/00/00/00000000000001.rlog"
@@ -187,18 +175,18 @@ def repair_scenario(*, closed: bool) -> Scenario:
         fs.fdatasync(handle)
         file.close()
 
-    def run(fs: FileSystem, told: LogOracle) -> None:
-        open_repaired(fs, told.durable, 64).close()
+    def run(fs: FileSystem, oracle: LogOracle) -> None:
+        open_repaired(fs, oracle.durable, 64).close()
 
-    def check(disk: SimulatedDisk, told: LogOracle) -> None:
-        log = open_repaired(disk, told.durable, 64)
-        assert read_all(log, 100_000) == told.durable
+    def check(disk: SimulatedDisk, oracle: LogOracle) -> None:
+        log = open_repaired(disk, oracle.durable, 64)
+        assert read_all(log, 100_000) == oracle.durable
         log.close()
 
     return prepare, run, LogOracle, check
 
 
-# --- a change of the configuration ------------------------------------------------------------------------------------
+# --- membership changes -----------------------------------------------------------------------------------------------
 
 SETTINGS = Settings(
     id="1", secret=b"", peers=(PeerAddress("1", "tcp://host-1.example.org:8047"),), data=DataSettings("/data")
@@ -206,7 +194,7 @@ SETTINGS = Settings(
 
 
 class ConfigurationOracle:
-    """The configurations that the log may contain. There is only one if that is known to be durable."""
+    """The configurations that the log may contain: exactly one when it is known to be durable."""
 
     def __init__(self) -> None:
         self.configurations = [ClusterConfiguration.from_value(SETTINGS.peer_urls)]
@@ -221,22 +209,22 @@ def change_scenario() -> Scenario:
     new = ClusterConfiguration.from_value(PEERS[:3])
     other = ClusterConfiguration.from_value({"old": PEERS[:3], "new": PEERS[:2]})
 
-    def prepare(fs: SimulatedDisk, told: ConfigurationOracle) -> None:
+    def prepare(fs: SimulatedDisk, oracle: ConfigurationOracle) -> None:
         open_log(fs, 8).close()
         state = open_state(fs, 400)
         state.update_peers(SETTINGS.peer_urls, None, None)
         state.close()
 
-    def run(fs: FileSystem, told: ConfigurationOracle) -> None:
+    def run(fs: FileSystem, oracle: ConfigurationOracle) -> None:
         log, state = open_log(fs, 8), open_state(fs, 400)
 
         def append(index: int, term: int, configuration: ClusterConfiguration) -> None:
-            told.configurations.append(configuration)
+            oracle.configurations.append(configuration)
             data = encode_json(configuration.to_value())
             log.append(batch_of(make_entry(index, term, data, EntryType.CONFIG)))
             log.append(batch_of(make_entry(index + 1, term)))
             log.sync()
-            told.configurations = [configuration]
+            oracle.configurations = [configuration]
             store(index, term, configuration)
 
         def store(index: int, term: int, configuration: ClusterConfiguration) -> None:
@@ -245,19 +233,19 @@ def change_scenario() -> Scenario:
         append(1, 1, joint)
         append(3, 1, new)
         append(5, 1, other)
-        told.configurations.append(new)
+        oracle.configurations.append(new)
         log.truncate_after(4)
-        told.configurations = [new]
+        oracle.configurations = [new]
         store(3, 1, new)
         log.append(batch_of(make_entry(5, 2)))
         log.sync()
         log.close()
         state.close()
 
-    def check(disk: SimulatedDisk, told: ConfigurationOracle) -> None:
+    def check(disk: SimulatedDisk, oracle: ConfigurationOracle) -> None:
         log, state = open_log(disk, 8), open_state(disk, 400)
         found = recover_configurations(SETTINGS, log, state)
-        assert found.current in told.configurations
+        assert found.current in oracle.configurations
         assert found.current_index == max([0, *log.config_indexes()])
         state.close()
         log.close()

@@ -1,8 +1,8 @@
-"""Enumerate the states in which a crash can leave a disk.
+"""Enumerate the disk states that a crash can leave.
 
-The machine stops at each call that changes something. If only the process is killed, everything written remains, plus
-the first bytes of the current write. If power fails, any subset of the unsynced changes remains: 512-byte sectors, file
-sizes and directory changes. If there are too many subsets, a seed determines which are tried.
+The machine stops at each mutating call. If only the process is killed, all writes survive, plus a prefix of the current
+one. If power fails, any subset of the unsynced changes survives: 512-byte sectors, file sizes and directory updates. If
+there are too many subsets, a seed selects a sample.
 """
 
 from __future__ import annotations
@@ -17,13 +17,11 @@ from support.file_systems import ProbeFileSystem
 from zmqraft.storage import FileSystem
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk, Unsynced
 
-__all__ = ["Crashes", "Scenario"]
-
 #: Up to this many unsynced changes, every subset of them is tried, if the run is long enough.
 EXHAUSTIVE_MAX = 12
 #: A run with this many states is always long enough.
 LONG = 5000
-#: What to do before, the workload that crashes, a record for its promises, and a check of the disk afterwards.
+#: Setup, the workload that crashes, a factory for its oracle, and a check of the disk after the crash.
 Scenario = tuple[
     Callable[[SimulatedDisk, Any], SimulatedDisk | None],
     Callable[[FileSystem, Any], None],
@@ -33,76 +31,76 @@ Scenario = tuple[
 
 
 class Crashes:
-    """Yield the disks that crashes in a workload leave, about ``states`` of them, with the promises made until then.
+    """Yields about ``states`` disks left by crashes in a workload, each with the oracle at the time of the crash.
 
-    Nothing crashes during ``prepare``.
+    The setup step never crashes.
     """
 
     def __init__(self, scenario: Scenario, states: int, seed: int) -> None:
-        self.prepare, self.workload, self.told, _ = scenario
+        self.prepare, self.workload, self.oracle, _ = scenario
         self.random = Random(seed)
         self.states = states
 
     def run(self, number: int | None) -> tuple[SimulatedDisk, ProbeFileSystem, Any]:
         """Run the workload, and stop the machine at call ``number``. The disk keeps its unsynced changes."""
-        disk, told = SimulatedDisk(), self.told()
-        # Start from what is durable, unless the preparation returns a disk after a crash.
-        disk = self.prepare(disk, told) or disk.crash()
+        disk, oracle = SimulatedDisk(), self.oracle()
+        # Start from the durable state, unless the setup returns its own crashed disk.
+        disk = self.prepare(disk, oracle) or disk.crash()
         probe = ProbeFileSystem(disk)
         disk.cut_after = number
         try:
-            self.workload(probe, told)
+            self.workload(probe, oracle)
         except PowerCut:
             pass
         else:
             assert number is None
-        return disk, probe, told
+        return disk, probe, oracle
 
     def __iter__(self) -> Iterator[tuple[SimulatedDisk, Any]]:
         points: list[int | None] = [*range(len(self.run(None)[1].events)), None]
-        share = max(self.states // len(points), 8)
+        quota = max(self.states // len(points), 8)
         count = 0
         while points and count < self.states:
             drawn = []
             for number in points:
-                disk, probe, told = self.run(number)
+                disk, probe, oracle = self.run(number)
                 event = ("",) if number is None else probe.events[number]
                 items = disk.unsynced()
-                for kept in self.subsets(items, share):
-                    yield disk.crash(kept), deepcopy(told)
+                for kept in self.subsets(items, quota):
+                    yield disk.crash(kept), deepcopy(oracle)
                     count += 1
-                for torn in self.torn(disk, probe, event, share) if event[0] == "pwrite" else ():
-                    yield torn, deepcopy(told)
+                for torn in self.torn(disk, probe, event, quota) if event[0] == "pwrite" else ():
+                    yield torn, deepcopy(oracle)
                     count += 1
-                if not self.are_few(items, share):
+                if not self.is_exhaustive(items, quota):
                     drawn.append(number)
             # For these calls, another round can draw other subsets.
             points = drawn
 
-    def are_few(self, items: list[Unsynced], share: int) -> bool:
-        return len(items) <= EXHAUSTIVE_MAX and (2 ** len(items) <= share or self.states >= LONG)
+    def is_exhaustive(self, items: list[Unsynced], quota: int) -> bool:
+        return len(items) <= EXHAUSTIVE_MAX and (2 ** len(items) <= quota or self.states >= LONG)
 
-    def subsets(self, items: list[Unsynced], share: int) -> Iterator[Collection[Unsynced]]:
-        if self.are_few(items, share):
+    def subsets(self, items: list[Unsynced], quota: int) -> Iterator[Collection[Unsynced]]:
+        if self.is_exhaustive(items, quota):
             for count in range(len(items) + 1):
                 yield from map(frozenset, combinations(items, count))
             return
         yield frozenset()
         yield frozenset(items)
-        for _ in range(share - 2):
+        for _ in range(quota - 2):
             # Lose few changes, many, or about half.
             chance = self.random.choice((0.1, 0.5, 0.9, 0.98))
             yield frozenset(item for item in items if self.random.random() < chance)
 
     def torn(
-        self, disk: SimulatedDisk, probe: ProbeFileSystem, event: tuple[Any, ...], share: int
+        self, disk: SimulatedDisk, probe: ProbeFileSystem, event: tuple[Any, ...], quota: int
     ) -> Iterator[SimulatedDisk]:
-        """Yield the disks after the process was killed during a write, with some of its first bytes."""
+        """Yield the disks left by killing the process after a prefix of the current write."""
         _, _, data, offset = event
         sizes = range(1, len(data))
-        if len(sizes) > share:
-            edge = min(share // 4, 8)
-            sizes = sorted({*sizes[:edge], *sizes[-edge:], *self.random.sample(sizes, share - 2 * edge)})
+        if len(sizes) > quota:
+            edge = min(quota // 4, 8)
+            sizes = sorted({*sizes[:edge], *sizes[-edge:], *self.random.sample(sizes, quota - 2 * edge)})
         done = 0
         for size in sizes:
             disk.write_late(probe.written_handle, data[done:size], offset + done)

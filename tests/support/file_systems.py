@@ -1,4 +1,4 @@
-"""A file system for tests that records the calls that change something, and can let one of them fail."""
+"""A file system wrapper that records mutating calls and injects failures."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from typing import Any
 
 from zmqraft.storage import FileSystem
 
-__all__ = ["ProbeFileSystem"]
-
 
 class ProbeFileSystem(FileSystem):
-    """Pass calls on to another file system.
+    """Delegates to another file system.
 
-    ``events`` has ``(call, path)`` for each call that changes something, and ``(call, path, data, offset)`` for writes.
-    Call number ``fail_at`` (from 0) raises ``error`` instead, and so does every call named ``fail_call``.
+    ``events`` has ``(call, path)`` for each mutating call, and ``(call, path, data, offset)`` for writes. Call number
+    ``fail_at`` (from 0) raises ``error`` instead, as does every call named ``fail_call``.
     """
 
     def __init__(self, inner: FileSystem) -> None:
@@ -34,7 +32,7 @@ class ProbeFileSystem(FileSystem):
         """Return the events without the data of writes."""
         return [event[:2] for event in self.events]
 
-    def _change(self, call: str, path: str, *details: Any) -> None:
+    def _record(self, call: str, path: str, *details: Any) -> None:
         number = len(self.events)
         self.events.append((call, path, *details))
         if number == self.fail_at or call == self.fail_call:
@@ -43,9 +41,9 @@ class ProbeFileSystem(FileSystem):
 
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
         if create or (truncate and self.inner.kind(path) is None):
-            self._change("create", path)
+            self._record("create", path)
         elif truncate:
-            self._change("truncate", path)
+            self._record("truncate", path)
         handle = self.inner.open(path, write=write, create=create, truncate=truncate)
         self.open_paths[handle] = path
         self.open_max = max(self.open_max, len(self.open_paths))
@@ -60,11 +58,11 @@ class ProbeFileSystem(FileSystem):
 
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         self.written_handle = handle
-        self._change("pwrite", self.open_paths[handle], bytes(data), offset)
+        self._record("pwrite", self.open_paths[handle], bytes(data), offset)
         self.inner.pwrite(handle, data, offset)
 
     def fdatasync(self, handle: int) -> None:
-        self._change("fdatasync", self.open_paths[handle])
+        self._record("fdatasync", self.open_paths[handle])
         self.inner.fdatasync(handle)
 
     def is_at(self, handle: int, path: str) -> bool:
@@ -74,15 +72,15 @@ class ProbeFileSystem(FileSystem):
         return self.inner.free_space(path)
 
     def sync_directory(self, path: str) -> None:
-        self._change("sync_directory", path)
+        self._record("sync_directory", path)
         self.inner.sync_directory(path)
 
     def truncate(self, handle: int, size: int) -> None:
-        self._change("truncate", self.open_paths[handle], size)
+        self._record("truncate", self.open_paths[handle], size)
         self.inner.truncate(handle, size)
 
     def allocate(self, handle: int, offset: int, size: int) -> None:
-        self._change("allocate", self.open_paths[handle], offset, size)
+        self._record("allocate", self.open_paths[handle], offset, size)
         self.inner.allocate(handle, offset, size)
 
     def size(self, handle: int) -> int:
@@ -95,23 +93,23 @@ class ProbeFileSystem(FileSystem):
         return self.inner.listdir(path)
 
     def mkdir(self, path: str) -> None:
-        self._change("mkdir", path)
+        self._record("mkdir", path)
         self.inner.mkdir(path)
 
     def rename(self, source: str, target: str) -> None:
-        self._change("rename", source, target)
+        self._record("rename", source, target)
         self.inner.rename(source, target)
 
     def link(self, source: str, target: str) -> None:
-        self._change("link", source, target)
+        self._record("link", source, target)
         self.inner.link(source, target)
 
     def unlink(self, path: str) -> None:
-        self._change("unlink", path)
+        self._record("unlink", path)
         self.inner.unlink(path)
 
     def rmdir(self, path: str) -> None:
-        self._change("rmdir", path)
+        self._record("rmdir", path)
         self.inner.rmdir(path)
 
     def lock(self, path: str) -> int:

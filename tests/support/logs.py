@@ -1,4 +1,4 @@
-"""Entries for tests of the log, and a record of what the log has promised to its caller."""
+"""Helpers for log tests, and an oracle that tracks what a log has acknowledged."""
 
 from __future__ import annotations
 
@@ -7,33 +7,40 @@ from typing import Any
 
 from zmqraft.api import LogBase
 from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.storage import FileLog, FileSystem
 from zmqraft.testing.entries import batch_of, forget_requests, make_entry, random_entry, read_all, request_id_at
 
-__all__ = [
-    "LogOracle",
-    "batch_of",
-    "entries",
-    "forget_requests",
-    "make_entry",
-    "random_entry",
-    "read_all",
-    "request_id_at",
-]
+__all__ = ["batch_of", "forget_requests", "make_entry", "random_entry", "read_all", "request_id_at"]
 
 
 def entries(first: int, last: int, term: int = 1, data: bytes = b"data") -> list[LogEntry]:
     return [make_entry(index, term, data) for index in range(first, last + 1)]
 
 
+def open_log(fs: FileSystem, capacity: int = 8, **options: int) -> FileLog:
+    return FileLog.open("/data/log", "/data/snap", fs=fs, capacity=capacity, **options)
+
+
+def fill(log: LogBase, count: int, term: int = 1) -> None:
+    """Append ``count`` entries and sync them."""
+    log.append(batch_of(*entries(log.last_index + 1, log.last_index + count, term)))
+    log.sync()
+
+
+def ranges(log: FileLog) -> list[tuple[int, int]]:
+    """Return the first and last index of each index file."""
+    return [(first, last) for _, first, last in log.index_files()]
+
+
 class LogOracle:
-    """Record which entries a log has promised to be durable, and every entry ever written at each index."""
+    """Tracks the entries that a log has acknowledged as durable, and every entry ever written at each index."""
 
     def __init__(self) -> None:
         self.durable: list[LogEntry] = []
         self.written: dict[int, list[LogEntry]] = {}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LogOracle:
-        # Entries never change, and copying them would take most of the time of the crash tests.
+        # Entries are immutable, and copying them would dominate the run time of the crash tests.
         other = copy(self)
         vars(other).update({name: copy(value) for name, value in vars(self).items()})
         other.written = {index: list(entries) for index, entries in self.written.items()}

@@ -68,7 +68,7 @@ STORAGE = (
     Mutant(
         "the directory entry of a new file is not synced",
         "27, W20",
-        changed(LogDirectory, "place_spare", "self.fs.sync_directory(folder)", "pass"),
+        changed(LogDirectory, "install_spare", "self.fs.sync_directory(directory)", "pass"),
         (f"{_SCENARIOS}::test_entries_in_a_new_file_outlive_a_power_cut", {"seed": 0}),
     ),
     RareMutant(

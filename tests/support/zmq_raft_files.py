@@ -1,4 +1,4 @@
-"""Write logs on a real disk, change their files as a crash, damage or zmq-raft would, and check how they open.
+"""Write logs to a real disk, modify them as zmq-raft, a crash or corruption would, and check how they open.
 
 zmq-raft does not update the checksums (docs/protocol.md, "Index files").
 """
@@ -18,22 +18,6 @@ from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, IndexFile
 from zmqraft.storage.log.checksum_segment import FileState
 
-__all__ = [
-    "TABLE",
-    "append_as_zmq_raft",
-    "check",
-    "data_offset",
-    "file",
-    "make_log",
-    "make_plain_log",
-    "open_log",
-    "patch",
-    "refuse",
-    "truncate_as_zmq_raft",
-    "without_checksums",
-    "without_segment",
-]
-
 #: Where the offsets begin in an index file.
 TABLE = 24
 
@@ -42,20 +26,20 @@ def open_log(path: Path, capacity: int = 8) -> FileLog:
     return FileLog.open(path / "log", path / "snap", capacity=capacity)
 
 
-def make_log(path: Path, *units: list[LogEntry], closed: bool = True, capacity: int = 8) -> None:
-    """Write a log, with a sync after each unit. If it is not ``closed``, leave it as after a crash."""
-    made = path if closed else path.with_name(path.name + ".made")
-    log = open_log(made, capacity)
-    for unit in units:
-        log.append(EntryBatch.from_entries(unit))
+def make_log(path: Path, *groups: list[LogEntry], closed: bool = True, capacity: int = 8) -> None:
+    """Write a log, syncing after each group. Unless ``closed``, leave it as a crash would."""
+    source = path if closed else path.with_name(path.name + ".source")
+    log = open_log(source, capacity)
+    for group in groups:
+        log.append(EntryBatch.from_entries(group))
         log.sync()
     if not closed:
-        shutil.copytree(made, path, dirs_exist_ok=True)
+        shutil.copytree(source, path, dirs_exist_ok=True)
     log.close()
 
 
 def make_plain_log(path: Path, last: int) -> None:
-    """Write a log with the entries up to ``last``, but without checksums, as zmq-raft does."""
+    """Write a log with entries up to ``last`` and no checksums, as zmq-raft does."""
     make_log(path, *([entries(1, last)] if last else []))
     without_checksums(path)
 
@@ -76,11 +60,8 @@ def _contents(path: Path) -> dict[Path, bytes]:
     return {name: name.read_bytes() for name in path.rglob("*") if name.is_file()}
 
 
-def check(path: Path, expected: list[LogEntry], capacity: int = 8) -> None:
-    """Check that the log opens with these entries, accepts more, and then needs no more repairs.
-
-    Every entry then has a checksum, if its file has any.
-    """
+def assert_opens(path: Path, expected: list[LogEntry], capacity: int = 8) -> None:
+    """Assert that the log opens with these entries, accepts appends, and then has all checksums and needs no repair."""
     log = open_log(path, capacity)
     assert read_all(log) == expected
     more = [make_entry(index, 50) for index in range(log.last_index + 1, log.last_index + 12)]
@@ -102,8 +83,8 @@ def check(path: Path, expected: list[LogEntry], capacity: int = 8) -> None:
     assert _contents(path / "log") == before
 
 
-def refuse(path: Path, *parts: str) -> None:
-    """Check that the log does not open, that its files stay unchanged, and that the message has these parts."""
+def assert_corrupt(path: Path, *parts: str) -> None:
+    """Assert that opening the log fails with a message containing ``parts``, and modifies no file."""
     before = _contents(path)
     fs = ProbeFileSystem(OS_FILE_SYSTEM)
     with pytest.raises(CorruptionError) as caught:

@@ -1,8 +1,13 @@
-"""Everything durable: the log, its snapshots, and the state files of a peer.
+"""Durable storage: the log, its snapshots and the state files of a peer.
 
-To read the package, start with `fs`, through which all file access goes. Then follow the log from its smallest part to
-the whole: `token_file`, `checksum_segment`, `index_file`, `torn_tail`, `log_opening`, `log_snapshots`, `indexed_log`,
-`file_log`, `mending`. The state files are separate: `file_persistence`.
+Each subpackage imports only from those listed before it:
+
+- ``fs``: file system access and the building blocks of all file formats.
+- ``state``: state files, which hold the term, the vote and the configuration.
+- ``snapshot``: snapshot files.
+- ``log``: the log on disk. Read ``checksum_segment``, ``index_file``, ``torn_tail``, ``opening`` and ``file_log``, in
+  that order.
+- ``recovery``: inspection, verification and repair.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Checksums of what is on disk: CRC32C, and the 4 bytes that an index file stores for each entry. The pure twin of
-_speedups/checksums.pyx.
+"""CRC32C and the 4-byte entry checksums of index files. Pure-Python fallback for _speedups/checksums.pyx.
 
-The checksum of an entry covers its bytes, its index, the offset of its end in the file, and a mark from 0 to 2. So it
-fits this entry only, and only in this place. The lowest two of its 32 bits are the mark, and the others come from the
-CRC. 0 means that there is no checksum, and a checksum that would be 0 becomes 4.
+An entry's checksum covers its bytes, its index, its end offset and a mark from 0 to 2, so it is valid only for that
+entry at that position. The low two bits hold the mark and the other 30 come from the CRC. 0 means "no checksum"; a
+checksum that would be 0 is stored as 4.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from zmqraft.protocol._log_index import EntryBatch
 
 _OFFSET_MAX: Final = 2**32 - 1
 _INDEX_STOP: Final = 1 << 62
-#: The mark also changes the other bits of a checksum, so that damage to the mark alone is noticed.
-MARKED: Final = (0, 0xA5A5A5A4, 0x5A5A5A58)
-#: The index of an entry, and the offset of its end.
-PLACE: Final = struct.Struct("<QI")
+#: XOR masks by mark. They spread the mark over all bits, so that a corrupt mark is detected.
+MARK_MASKS: Final = (0, 0xA5A5A5A4, 0x5A5A5A58)
+#: An entry's index and end offset.
+POSITION: Final = struct.Struct("<QI")
 
 
 def _make_table() -> tuple[int, ...]:
@@ -36,7 +35,7 @@ def _make_table() -> tuple[int, ...]:
 _TABLE: Final = _make_table()
 
 
-def _updated(crc: int, data: bytes | memoryview) -> int:
+def _update_crc(crc: int, data: bytes | memoryview) -> int:
     table = _TABLE
     for byte in data:
         crc = table[(crc ^ byte) & 255] ^ crc >> 8
@@ -44,27 +43,33 @@ def _updated(crc: int, data: bytes | memoryview) -> int:
 
 
 def _slot_value(crc: int, index: int, end: int, mark: int) -> int:
-    """Return the checksum of an entry. ``crc`` is that of its bytes, still inverted."""
-    crc = _updated(crc, PLACE.pack(index, end)) ^ 0xFFFFFFFF
-    return (crc ^ MARKED[mark]) & 0xFFFFFFFC | mark or 4
+    """Return an entry's checksum, given the CRC of its bytes before the final inversion."""
+    crc = _update_crc(crc, POSITION.pack(index, end)) ^ 0xFFFFFFFF
+    return (crc ^ MARK_MASKS[mark]) & 0xFFFFFFFC | mark or 4
 
 
 def crc32c(data: bytes | bytearray | memoryview, value: int = 0) -> int:
-    """Return the CRC32C (Castagnoli) of ``data``.
-
-    To continue over several pieces, pass the result for the previous pieces as ``value``.
-    """
+    """Return the CRC32C (Castagnoli) of ``data``, continuing from the previous result ``value``."""
     value = to_index(value)
     if not 0 <= value <= _OFFSET_MAX:
         raise ValueError(f"a checksum must be 0 to {_OFFSET_MAX}, not {shown(value)}")
-    return _updated(value ^ 0xFFFFFFFF, memoryview(data).cast("B")) ^ 0xFFFFFFFF
+    return _update_crc(value ^ 0xFFFFFFFF, memoryview(data).cast("B")) ^ 0xFFFFFFFF
 
 
 def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
-    """Return the checksums of the entries in a batch, 4 bytes for each. Only the first one gets the ``mark``, 0 to 2.
+    """Return the 4-byte checksums of a batch's entries, concatenated.
 
-    The batch's data begins ``base`` bytes after the start of the file's data. Raises ValueError if the mark is invalid
-    or an entry ends at 4 GiB or more.
+    Args:
+        batch: The entries.
+        base: Offset of the batch from the start of the file's data, in bytes.
+        mark: The mark of the first entry, 0 to 2. All other entries have mark 0.
+
+    Returns:
+        One little-endian checksum per entry.
+
+    Raises:
+        TypeError: ``batch`` is not an `EntryBatch`.
+        ValueError: The mark is invalid, or an entry ends at or beyond 4 GiB.
     """
     if not isinstance(batch, EntryBatch):
         raise TypeError(f"expected an EntryBatch, not {type(batch).__name__}")
@@ -78,7 +83,7 @@ def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
     slots = []
     start = 0
     for index, end in enumerate(batch.ends, batch.first_index):
-        slots.append(_slot_value(_updated(0xFFFFFFFF, data[start:end]), index, base + end, mark))
+        slots.append(_slot_value(_update_crc(0xFFFFFFFF, data[start:end]), index, base + end, mark))
         start, mark = end, 0
     return struct.pack(f"<{len(slots)}I", *slots)
 
@@ -86,14 +91,22 @@ def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
 def count_matching(
     first_index: int, data: bytes | bytearray | memoryview, ends: array[int], slots: array[int], low: int, high: int
 ) -> int:
-    """Return how many entries match their checksums, before the first one that does not.
+    """Verify entries against their checksums, stopping at the first mismatch.
 
-    The entries are those at the positions from ``low`` up to, but not including, ``high`` of a file that starts at
-    ``first_index``. ``ends`` has the end offsets of all entries in the file, and ``slots`` has the checksums from
-    position ``low`` on. Both are arrays of type "I". ``data`` has the bytes of these entries; an entry that is not
-    completely in it does not match.
+    Args:
+        first_index: Index of the file's first entry.
+        data: The bytes of the entries to verify. An incomplete entry is a mismatch.
+        ends: End offsets of all entries in the file, as an array of type ``"I"``.
+        slots: Stored checksums from position ``low`` on, as an array of type ``"I"``.
+        low: First position to verify.
+        high: Position to stop at (exclusive).
 
-    Raises ValueError if a position is not in the arrays.
+    Returns:
+        The number of leading entries that match.
+
+    Raises:
+        TypeError: A table is not an array of type ``"I"``.
+        ValueError: A position is out of range.
     """
     table: Any
     for table in (ends, slots):
@@ -108,7 +121,7 @@ def count_matching(
         end, slot = ends[position], slots[position - low]
         if not start <= end <= base + len(view):
             return position - low
-        crc = _updated(0xFFFFFFFF, view[start - base : end - base])
+        crc = _update_crc(0xFFFFFFFF, view[start - base : end - base])
         if slot == 0 or slot & 3 == 3 or slot != _slot_value(crc, first_index + position, end, slot & 3):
             return position - low
         start = end
@@ -118,10 +131,22 @@ def count_matching(
 def find_end(
     index: int, data: bytes | bytearray | memoryview, start: int, low: int, high: int, step: int, slot: int
 ) -> int | None:
-    """Return the offset at which an entry ends, found by its checksum, or None.
+    """Search for the end offset at which an entry matches its checksum.
 
-    This tries ``low``, ``low + step`` and so on, below ``high`` and within ``data``, and returns the first offset that
-    matches. ``data`` has the bytes of the file's data from ``start`` on, where the entry begins.
+    Args:
+        index: The entry's index.
+        data: The file's data from ``start`` on.
+        start: The entry's start offset.
+        low: First candidate offset.
+        high: Offset to stop at (exclusive).
+        step: Distance between candidates.
+        slot: The stored checksum.
+
+    Returns:
+        The first matching offset within ``data``, or None.
+
+    Raises:
+        ValueError: An argument is out of range.
     """
     index, start, step = to_index(index), to_index(start), to_index(step)
     low, high, slot = to_index(low), to_index(high), to_index(slot)
@@ -130,7 +155,7 @@ def find_end(
     view = memoryview(data).cast("B")
     crc, done = 0xFFFFFFFF, start
     for end in range(low, min(high, start + len(view) + 1, _OFFSET_MAX), step) if slot and slot & 3 != 3 else ():
-        crc = _updated(crc, view[done - start : end - start])
+        crc = _update_crc(crc, view[done - start : end - start])
         done = end
         if _slot_value(crc, index, end, slot & 3) == slot:
             return end

@@ -1,13 +1,13 @@
-"""Finds the log entry that holds a request id. The pure twin of _speedups/request_index.pyx.
+"""Map request ids to log indexes for deduplication. Pure-Python fallback for _speedups/request_index.pyx.
 
-No update is applied twice because of one invariant: every id that was ever added is either remembered, or its seconds
-are at or below `RequestIndex.forgotten_until`, which never goes back. A leader takes an unknown id only if its seconds
-are above that. No clock can break this.
+One invariant prevents duplicate writes, whatever the clocks do: every id ever added is either still indexed, or its
+timestamp is at or below the watermark `RequestIndex.forgotten_until`, which never decreases. A leader accepts an
+unknown id only if its timestamp is above the watermark.
 
-Ids are forgotten as entries are added, once they are old by both the newest ids and the local clock. So neither a
-writer nor a wrong clock alone can move `forgotten_until` into the future, where it would refuse every update.
+Ids expire as entries are added, once they are old relative to both the newest ids and the local clock. Neither a client
+nor a wrong clock alone can therefore push the watermark into the future, where it would reject every write.
 
-An id costs about 170 bytes here, and at most 64 in the compiled twin.
+An id takes about 170 bytes here, and at most 64 in the compiled module.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from zmqraft.protocol.request_id import request_id_seconds
 __all__ = ["RequestIndex"]
 
 _SECONDS_MAX: Final = 2**32 - 1
-#: The size of each record that `RequestIndex.packed` returns: the id, then the index, least significant byte first.
+#: Size of a `RequestIndex.packed` record: the id, then the little-endian index.
 _RECORD_SIZE: Final = REQUEST_ID_SIZE + 8
-#: The memory for an id, its index, and their places in the dict's order.
+#: Memory used by one id and its index.
 _ID_MEMORY_SIZE: Final = sys.getsizeof(REQUEST_ID_NONE) + sys.getsizeof(2**32)
-#: Ids are forgotten after each entry whose index is a multiple of this, by the times in as many of the newest ids. All
-#: of them must agree, so a few entries whose time is far off do no harm.
+#: Expiry runs at every index that is a multiple of this, based on the timestamps of as many of the newest ids. All of
+#: them must agree, so a few outliers are harmless.
 _RECENT_COUNT: Final = 16
-#: At most this many ids are forgotten at once, which takes some milliseconds.
+#: Maximum number of ids expired per run, which bounds the pause to a few milliseconds.
 _FORGOTTEN_MAX: Final = 65536
-#: If there are more than ``count_max`` ids, those that are this many seconds older than the newest ones are forgotten.
-#: Younger ones stay, whatever the load: forgetting them would refuse clients whose clock is a little behind.
+#: Minimum retention in seconds when there are more than ``count_max`` ids. Evicting younger ids would reject clients
+#: whose clock is slightly behind.
 _WINDOW_MIN: Final = 60
 
 
@@ -51,11 +51,12 @@ def _checked_limit(limit: object, name: str) -> int | None:
 
 @final
 class RequestIndex:
-    """Maps request ids (12 bytes) to log indexes, for STATE and CONFIG entries whose id is not all zeros.
+    """An index from 12-byte request ids to log indexes, covering STATE and CONFIG entries with a nonzero id.
 
-    An id is forgotten when entries are added whose ids are ``ttl_ms`` younger, and earlier if there are more than
-    ``count_max`` ids. If ``ttl_ms`` is None, ids are never forgotten. Times ahead of ``clock``, which returns seconds
-    since the epoch, do not age other ids.
+    Args:
+        ttl_ms: An id expires when ids that are this many milliseconds newer are added. None disables expiry.
+        count_max: Above this many ids, the oldest are evicted early. None means no limit.
+        clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
     """
 
     __slots__ = ("_ahead", "_forgotten_until", "_indexes", "_order", "_ttl", "clock", "count_max", "ttl_ms")
@@ -69,10 +70,10 @@ class RequestIndex:
         # In whole seconds, rounded up, like the times in the ids.
         self._ttl = None if ttl_ms is None else -(-ttl_ms // 1000)
         self._indexes: dict[bytes, int] = {}
-        # The keys of _indexes in the order of their entries, oldest first.
+        # The keys of _indexes in log order.
         self._order: deque[bytes] = deque()
-        # Ids from far in the future, which come from a wrong clock. They are set aside once they are the oldest. If
-        # they were forgotten, every update until that time would be refused. If they stayed in line, no other could go.
+        # Far-future ids from a wrong clock, moved here when they reach the head of the queue. Expiring them would
+        # reject every write until their timestamp; leaving them at the head would block expiry of all others.
         self._ahead: RequestIndex | None = None
         self._forgotten_until = 0
 
@@ -81,27 +82,27 @@ class RequestIndex:
 
     @property
     def forgotten_until(self) -> int:
-        """The latest time in an id that may have been forgotten, in seconds since the epoch; 0 if none was.
+        """The expiry watermark: the latest timestamp of any expired id, in seconds since the epoch.
 
-        It never goes back.
+        It is 0 until an id expires, and never decreases.
         """
         return self._forgotten_until
 
     @property
     def newest_seconds(self) -> int | None:
-        """The time in the id of the last remembered entry, in seconds since the epoch, or None if there is no entry."""
+        """The timestamp of the last indexed id, in seconds since the epoch, or None if the index is empty."""
         if self._order:
             return request_id_seconds(self._order[-1])
         return None if self._ahead is None else self._ahead.newest_seconds
 
     @property
     def memory_size(self) -> int:
-        """The memory in use, in bytes. The pure twin estimates it."""
+        """Memory usage in bytes (an estimate in the pure-Python fallback)."""
         size = sys.getsizeof(self._indexes) + sys.getsizeof(self._order) + len(self._order) * _ID_MEMORY_SIZE
         return size + (0 if self._ahead is None else self._ahead.memory_size)
 
     def add(self, batch: EntryBatch) -> None:
-        """Remember the ids of the next entries, and forget old ids. An id that is known keeps its index."""
+        """Index the ids of newly appended entries and expire old ids. A duplicate id keeps its first index."""
         if not isinstance(batch, EntryBatch):
             raise TypeError(f"expected an EntryBatch, not {type(batch).__name__}")
         data = batch.data
@@ -111,22 +112,22 @@ class RequestIndex:
             if data[start + REQUEST_ID_SIZE] != EntryType.CHECKPOINT:
                 self._insert(request_id, index)
             if index % _RECENT_COUNT == 0:
-                self._forget()
+                self._expire()
             start = end
 
     def _insert(self, request_id: bytes, index: int) -> None:
-        """Remember an id, unless it is known or all zero."""
+        """Index an id unless it is a duplicate or all zeros."""
         if request_id != REQUEST_ID_NONE and self.find(request_id) is None:
             self._indexes[request_id] = index
             self._order.append(request_id)
 
     def _recent_seconds(self) -> tuple[int, int]:
-        """Return the earliest and the latest time in the newest ids. There must be at least one id."""
+        """Return the minimum and maximum timestamps of the newest ids. The index must not be empty."""
         newest = list(islice(reversed(self._order), _RECENT_COUNT))
         return request_id_seconds(min(newest)), request_id_seconds(max(newest))
 
-    def _forget(self) -> None:
-        """Forget old ids."""
+    def _expire(self) -> None:
+        """Expire old ids."""
         order = self._order
         if self._ttl is None or len(order) < _RECENT_COUNT:
             return
@@ -137,7 +138,7 @@ class RequestIndex:
             seconds = request_id_seconds(oldest)
             is_full = self.count_max is not None and len(order) > self.count_max
             if seconds + self._ttl < earliest or (is_full and seconds + _WINDOW_MIN < earliest):
-                # Not 0, which means that none was forgotten.
+                # At least 1, because 0 means that nothing has expired.
                 self._forgotten_until = max(self._forgotten_until, seconds, 1)
                 del self._indexes[order.popleft()]
             elif seconds > latest + self._ttl:
@@ -148,10 +149,7 @@ class RequestIndex:
                 return
 
     def latest_seconds(self, last_index: int) -> int:
-        """Return the latest time in the ids of the entries up to ``last_index``, or 0 if there is none.
-
-        Ids from far in the future do not count.
-        """
+        """Return the latest timestamp among the ids up to ``last_index``, or 0. Far-future ids are ignored."""
         last_index = to_index(last_index)
         if not self._order:
             return 0
@@ -160,10 +158,10 @@ class RequestIndex:
         return max((seconds for seconds in map(request_id_seconds, known) if seconds <= end), default=0)
 
     def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
-        """Return the ids of the entries from ``first_index`` to ``last_index`` whose time is after ``after_seconds``.
+        """Serialize the ids from ``first_index`` to ``last_index`` whose timestamp is after ``after_seconds``.
 
-        The oldest comes first. Each id has its 12 bytes and the index of its entry as 8 bytes, least significant byte
-        first.
+        Returns:
+            20-byte records in log order: the id, then its log index as 8 little-endian bytes.
         """
         last_index, after_seconds, first_index = to_index(last_index), to_index(after_seconds), to_index(first_index)
         parts = [] if self._ahead is None else [self._ahead.packed(last_index, after_seconds, first_index)]
@@ -176,9 +174,11 @@ class RequestIndex:
         return b"".join(parts)
 
     def add_packed(self, records: bytes, last_index: int) -> None:
-        """Remember ids from `packed`, up to ``last_index``. Their entries must follow the known ones. Forgets no ids.
+        """Index the output of `packed` up to ``last_index``, without expiring any ids.
 
-        Raises ValueError, and adds nothing, if ``records`` is malformed.
+        Raises:
+            TypeError: ``records`` is not bytes.
+            ValueError: The records are malformed or do not follow the indexed entries. Nothing is added.
         """
         if not isinstance(records, bytes):
             raise TypeError(f"packed request ids must be bytes, not {type(records).__name__}")
@@ -201,13 +201,13 @@ class RequestIndex:
 
     @property
     def _last_index(self) -> int:
-        """The index of the last entry whose id is remembered, or 0."""
+        """The log index of the last indexed id, or 0."""
         if self._order:
             return self._indexes[self._order[-1]]
         return 0 if self._ahead is None else self._ahead._last_index
 
     def refuse_until(self, seconds: int) -> None:
-        """Raise `forgotten_until` to at least ``seconds``, because ids up to that time were forgotten elsewhere."""
+        """Advance `forgotten_until` to at least ``seconds``, for ids that expired elsewhere."""
         self._forgotten_until = max(self._forgotten_until, min(to_index(seconds), _SECONDS_MAX))
 
     def find(self, request_id: bytes) -> int | None:
@@ -218,7 +218,7 @@ class RequestIndex:
         return self._ahead.find(request_id) if index is None and self._ahead is not None else index
 
     def truncate_after(self, index: int) -> None:
-        """Remove the ids of the entries above ``index``."""
+        """Remove the ids of the entries after ``index``."""
         index = to_index(index)
         indexes, order = self._indexes, self._order
         while order and indexes[order[-1]] > index:
@@ -227,8 +227,11 @@ class RequestIndex:
             self._ahead.truncate_after(index)
 
     def prune_index(self, last_index: int) -> int:
-        """Return the index just below the first remembered entry, or ``last_index`` if there is none.
+        """Return the index before the first indexed entry, or ``last_index`` if there is none.
 
-        Ids from far in the future do not count, because snapshots carry them.
+        Far-future ids are ignored, because snapshots carry them.
+
+        Returns:
+            The highest log index whose entry is no longer needed for deduplication.
         """
         return self._indexes[self._order[0]] - 1 if self._order else last_index

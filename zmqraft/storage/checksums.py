@@ -1,4 +1,4 @@
-"""Checksums of what is on disk, compiled or pure; see `zmqraft.storage._checksums`."""
+"""On-disk checksums: selects the compiled module or its pure-Python fallback, ``_checksums``."""
 
 from __future__ import annotations
 

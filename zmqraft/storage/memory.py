@@ -1,7 +1,7 @@
-"""A log, snapshots and a peer's state in memory, for tests and for clusters that may forget everything.
+"""In-memory log, snapshots and persistent state, for tests and for clusters that need no durability.
 
-Durability is only simulated: `crash` returns what had been synced. The contract tests run over these classes and over
-those on files, so whatever works with one works with the other.
+Durability is simulated: ``crash()`` returns what was synced. These classes pass the same contract tests as the
+file-based ones, so the two are interchangeable.
 """
 
 from __future__ import annotations
@@ -21,7 +21,14 @@ from zmqraft.storage.state.raft_persistence import check_vote
 
 
 class MemorySnapshot(SnapshotBase):
-    """A snapshot in a bytes object."""
+    """A snapshot held in memory.
+
+    Args:
+        index: Index of the last entry that the snapshot covers.
+        term: Term of that entry.
+        data: The serialized state.
+        context: The configuration and request ids at ``index``.
+    """
 
     index = term = size = 0
     context = SnapshotContext()
@@ -41,7 +48,7 @@ class MemorySnapshot(SnapshotBase):
 
 
 class _MemoryReceiver(ReceiverBase):
-    """A snapshot that is being received."""
+    """Buffers an incoming snapshot."""
 
     offset = 0
 
@@ -73,7 +80,14 @@ class _MemoryReceiver(ReceiverBase):
 
 
 class MemoryLog(IndexedLog):
-    """A log with its entries in a list."""
+    """A log held in memory, initially empty.
+
+    Args:
+        snapshot: The snapshot that precedes the first entry. Defaults to the empty snapshot.
+        request_id_ttl: Retention of request ids in milliseconds, or None to keep them forever.
+        request_id_cache_max: Above this many request ids, the oldest are evicted early. None means no limit.
+        clock: Returns seconds since the epoch, for expiring request ids. Defaults to `time.time`.
+    """
 
     def __init__(
         self,
@@ -83,7 +97,6 @@ class MemoryLog(IndexedLog):
         request_id_cache_max: int | None = REQUEST_ID_CACHE_MAX,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """Make an empty log behind ``snapshot``. ``clock`` is as in `RequestIndex`, the rest as in `FileLog.open`."""
         snapshot = snapshot or MemorySnapshot()
         requests = RequestIndex(request_id_ttl, request_id_cache_max, clock)
         requests.refuse_until(snapshot.context.requests_forgotten_until)
@@ -91,15 +104,15 @@ class MemoryLog(IndexedLog):
         super().__init__("the log in memory", LogIndexes(requests), snapshot, snapshot.index)
         self._frames: list[bytes] = []
         self._durable_frames: list[bytes] = []
-        # How many entries at the beginning are known to be the same in both lists.
+        # Length of the prefix that both lists are known to share.
         self._common = 0
-        # The snapshot that is left after a crash. It may be newer than the one that `compact` got.
+        # The snapshot that survives a crash. It may be newer than the one passed to `compact`.
         self._durable_snapshot = snapshot
-        # The function from `begin_sync` that has not run yet.
+        # The pending callback from `begin_sync`.
         self._syncing: Callable[[], None] | None = None
 
     def append(self, batch: EntryBatch) -> None:
-        self._indexes.note(batch, self._check_append(batch))
+        self._indexes.add(batch, self._check_append(batch))
         self._frames += batch.frames()
         self._last_index += len(batch)
 
@@ -164,11 +177,11 @@ class MemoryLog(IndexedLog):
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         self._check_compaction(snapshot)
 
-        def place() -> None:
+        def activate() -> None:
             if snapshot.index > self._durable_snapshot.index:
                 self._durable_snapshot = snapshot
 
-        return place
+        return activate
 
     def compact(self, snapshot: SnapshotBase) -> None:
         self._check_compaction(snapshot)
@@ -191,7 +204,7 @@ class MemoryLog(IndexedLog):
             vars(self).update(vars(self._empty(snapshot)))
 
     def _empty(self, snapshot: SnapshotBase) -> MemoryLog:
-        """Return a log with the same settings, but without entries."""
+        """Return an empty log with the same settings."""
         requests = self.request_index
         return MemoryLog(
             snapshot=snapshot,
@@ -204,15 +217,14 @@ class MemoryLog(IndexedLog):
         pass
 
     def crash(self) -> MemoryLog:
-        """Return a new log with everything that was synced, as after a crash. This one refuses all later writes."""
+        """Simulate a crash: reject further writes, and return a new log with the synced entries."""
         self.fail(StorageFailedError("the log has crashed"))
         log = self._empty(self._durable_snapshot)
-        # Ids below the snapshot are kept, as they are in files.
-        log._indexes.requests = RequestIndex(
-            self.request_index.ttl_ms, self.request_index.count_max, self.request_index.clock
-        )
-        log.request_index.refuse_until(self.request_index.forgotten_until)
-        log.request_index.add_packed(self.request_index.packed(log.last_index), log.last_index)
+        # Request ids below the snapshot survive, as they do on disk.
+        old = self.request_index
+        requests = log._indexes.requests = RequestIndex(old.ttl_ms, old.count_max, old.clock)
+        requests.refuse_until(old.forgotten_until)
+        requests.add_packed(old.packed(log.last_index), log.last_index)
         frames = self._durable_frames[log.last_index - self._snapshot.index :]
         if frames:
             log.append(EntryBatch.from_frames(log.first_index, frames))
@@ -221,7 +233,7 @@ class MemoryLog(IndexedLog):
 
 
 class MemoryPersistence(FailStop, PersistenceBase):
-    """The state of a peer in memory."""
+    """A peer's term, vote and configuration, held in memory."""
 
     current_term = 0
     voted_for: str | None = None
@@ -259,7 +271,7 @@ class MemoryPersistence(FailStop, PersistenceBase):
         pass
 
     def crash(self) -> MemoryPersistence:
-        """Return a new object with everything that was stored, as after a crash. This one refuses all later updates."""
+        """Simulate a crash: reject further updates, and return a new object with the stored values."""
         state = copy.copy(self)
         state.failure = None
         self.fail(StorageFailedError("the state has crashed"))

@@ -1,4 +1,4 @@
-"""The index of request ids, compiled or pure; see `zmqraft.storage._request_index`."""
+"""The request-id index: selects the compiled module or its pure-Python fallback, ``_request_index``."""
 
 from __future__ import annotations
 

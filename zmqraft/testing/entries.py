@@ -1,4 +1,4 @@
-"""Creates entries for tests of a log, and reads a whole log."""
+"""Entry factories and other helpers for testing a log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zmqraft.testing.contracts.base import check
 
 
 def request_id_at(seconds: int, number: int) -> bytes:
-    """Return a request id with this time, in seconds."""
+    """Return a request id with the timestamp ``seconds`` and the counter ``number``."""
     return seconds.to_bytes(4, "big") + number.to_bytes(8, "big")
 
 
@@ -23,7 +23,7 @@ def make_entry(index: int, term: int = 1, data: bytes = b"data", type: EntryType
 
 
 def random_entry(random: Random, index: int, term: int, size_max: int = 60) -> LogEntry:
-    """Return an entry of any type. A few have no request id, or that of an older entry."""
+    """Return an entry of random type. Some have no request id, or a duplicate one."""
     kind = random.random()
     if kind < 0.1:
         return LogEntry.checkpoint(index, term)
@@ -39,7 +39,7 @@ def batch_of(*entries: LogEntry) -> EntryBatch:
 
 
 def with_single_entries(frames: list[bytes]) -> list[bytes]:
-    """Return a request in the form that zmq-raft knows if it is a PackedAppend. ``frames`` begin with the type."""
+    """Convert a PackedAppend request to zmq-raft's one frame per entry. ``frames`` start with the message type."""
     if frames[0] != constants.PACKED_APPEND:
         return frames
     head, entries = unpacked(frames)
@@ -47,11 +47,11 @@ def with_single_entries(frames: list[bytes]) -> list[bytes]:
 
 
 def forget_requests(log: LogBase, before_seconds: int) -> None:
-    """Make a log forget the request ids from before this time, as newer entries would, but without adding any."""
+    """Expire a log's request ids older than ``before_seconds``, without appending entries."""
     index, last = log.request_index, log.last_index
     assert isinstance(index, RequestIndex)
     if index.ttl_ms is None:
-        raise ValueError("this log never forgets a request id")
+        raise ValueError("request ids never expire in this log")
     later = before_seconds + -(-index.ttl_ms // 1000)
     entries = [LogEntry(last + n, 1, EntryType.STATE, request_id_at(later, last + n), b"later") for n in range(1, 33)]
     clock, index.clock = index.clock, lambda: later
@@ -66,11 +66,7 @@ def read_all(log: LogBase, size_max: int = 1000) -> list[LogEntry]:
     index = log.first_index
     while index <= log.last_index:
         batch = log.read(index, log.last_index, size_max)
-        check(
-            (batch.first_index, len(batch) >= 1),
-            (index, True),
-            "the first index of what was read, and whether it is any",
-        )
+        check((batch.first_index, len(batch) >= 1), (index, True), "first_index of the batch, and that it is not empty")
         entries += batch
         index = batch.last_index + 1
     return entries

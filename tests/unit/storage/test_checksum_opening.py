@@ -1,4 +1,4 @@
-"""Opening logs with checksums: torn entries, damaged ones, and those that zmq-raft wrote (see `torn_tail`)."""
+"""Opening logs with checksums: torn entries, corrupt entries, and entries written by zmq-raft (see `torn_tail`)."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from support.logs import entries, make_entry, random_entry, read_all
 from support.zmq_raft_files import (
     TABLE,
     append_as_zmq_raft,
-    check,
+    assert_corrupt,
+    assert_opens,
     data_offset,
     file,
     make_log,
     open_log,
     patch,
-    refuse,
     truncate_as_zmq_raft,
     without_checksums,
 )
@@ -42,7 +42,7 @@ def entry_offset(path: Path, position: int) -> int:
     return data_offset(content) + end
 
 
-# --- damage ----------------------------------------------------------------------------------------------------------
+# --- corruption -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("closed", [True, False])
@@ -54,18 +54,18 @@ def test_detects_corrupt_entry(tmp_path: Path, closed: bool, index: int, first: 
     offset = entry_offset(path, index - first)
     flip(path, offset + byte)
     stored = checksum_offset(path, index - first)
-    refuse(
+    assert_corrupt(
         tmp_path / "log", f"{path}: entry {index} at offset {offset} does not match its checksum, stored at {stored}"
     )
 
 
-def test_an_offset_near_the_largest_number(tmp_path: Path) -> None:
+def test_rejects_offset_near_maximum(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 12))
     patch(file(tmp_path, 8), TABLE + 4 * 2, b"\xff" * 4)
-    refuse(tmp_path, "00000000000008.rlog")
+    assert_corrupt(tmp_path, "00000000000008.rlog")
 
 
-def test_a_read_finds_what_was_damaged_since_the_log_was_opened(tmp_path: Path) -> None:
+def test_read_detects_corruption_after_open(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 30))
     log = open_log(tmp_path)
     assert read_all(log) == entries(1, 30)
@@ -80,27 +80,25 @@ def test_a_read_finds_what_was_damaged_since_the_log_was_opened(tmp_path: Path) 
 
 @pytest.mark.parametrize("closed", [True, False])
 @pytest.mark.parametrize("position", range(3))
-def test_an_offset_that_became_zero(tmp_path: Path, closed: bool, position: int) -> None:
+def test_detects_zeroed_offset(tmp_path: Path, closed: bool, position: int) -> None:
     path = tmp_path / "log"
     make_log(path, entries(1, 8), *([make_entry(index)] for index in range(9, 13)), closed=closed)
     patch(file(path, 8), TABLE + 4 * position, bytes(4))
-    refuse(path, f"the offset of entry {8 + position}, stored at {TABLE + 4 * position}, is 0")
+    assert_corrupt(path, f"the offset of entry {8 + position}, stored at {TABLE + 4 * position}, is 0")
 
 
-def test_the_last_offset_of_a_closed_file_is_put_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restores_last_offset_of_closed_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_log(tmp_path, entries(1, 12))
     patch(file(tmp_path, 8), TABLE + 4 * 4, bytes(4))
-    check(tmp_path, entries(1, 12))
+    assert_opens(tmp_path, entries(1, 12))
     assert "correcting the offset of entry 12" in caplog.text
 
 
 @pytest.mark.parametrize("bit", range(8))
 @pytest.mark.parametrize("index", [12, 15])
 @pytest.mark.parametrize("end_of", ["the entry before", "its entry"])
-def test_a_damaged_offset_at_the_snapshot_does_not_cost_the_entries_behind_it(
-    tmp_path: Path, index: int, bit: int, end_of: str
-) -> None:
-    """The other peers may not have the snapshot's entry any more, from whose end on the next one is read."""
+def test_corrupt_offset_at_snapshot_keeps_later_entries(tmp_path: Path, index: int, bit: int, end_of: str) -> None:
+    """Other peers may have compacted the snapshot's last entry, whose end offset locates the next entry."""
     make_log(tmp_path, entries(1, 20))
     SnapshotFile.create(tmp_path / "snap", index, 1, [b"state"]).close()
     path = file(tmp_path, 8)
@@ -111,17 +109,17 @@ def test_a_damaged_offset_at_the_snapshot_does_not_cost_the_entries_behind_it(
     log.close()
 
 
-def test_entries_that_were_durable_when_the_file_was_opened(tmp_path: Path) -> None:
+def test_detects_loss_of_entries_durable_at_open(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 12))
     log = open_log(tmp_path)
     shutil.copytree(tmp_path, tmp_path / "crashed")
     log.close()
     path = file(tmp_path / "crashed", 8)
     patch(path, TABLE + 4 * 3, bytes(8))
-    refuse(tmp_path / "crashed", "the offset of entry 11")
+    assert_corrupt(tmp_path / "crashed", "the offset of entry 11")
 
 
-# --- what a crash leaves ---------------------------------------------------------------------------------------------
+# --- torn writes ------------------------------------------------------------------------------------------------------
 
 SECTOR = 512
 
@@ -132,7 +130,7 @@ def big(first: int, last: int, term: int = 1) -> list[LogEntry]:
 
 @pytest.mark.parametrize("lost", range(8))
 @pytest.mark.parametrize("with_checksums", [True, False])
-def test_a_lost_sector_of_the_last_unit(tmp_path: Path, lost: int, with_checksums: bool) -> None:
+def test_trims_last_group_with_lost_sector(tmp_path: Path, lost: int, with_checksums: bool) -> None:
     path = tmp_path / "log"
     make_log(path, big(1, 2), big(3, 6), closed=False, capacity=64)
     newest = file(path, 1)
@@ -143,10 +141,10 @@ def test_a_lost_sector_of_the_last_unit(tmp_path: Path, lost: int, with_checksum
     patch(newest, low, bytes(high - low))
     if not with_checksums:
         patch(newest, checksum_offset(newest, 2), bytes(4 * 4))
-    check(path, big(1, 2 + len(expected)), 64)
+    assert_opens(path, big(1, 2 + len(expected)), 64)
 
 
-def test_a_lost_sector_before_the_last_unit_is_damage(tmp_path: Path) -> None:
+def test_lost_sector_before_last_group_is_corruption(tmp_path: Path) -> None:
     path = tmp_path / "log"
     make_log(path, big(1, 2), big(3, 6), big(7, 7), closed=False, capacity=64)
     newest = file(path, 1)
@@ -157,30 +155,30 @@ def test_a_lost_sector_before_the_last_unit_is_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", range(5))
-def test_lost_checksums_of_complete_entries(tmp_path: Path, count: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_backfills_lost_checksums(tmp_path: Path, count: int, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "log"
     make_log(path, entries(1, 2), entries(3, 6), closed=False)
     newest = file(path, 1)
     patch(newest, checksum_offset(newest, 6 - count), bytes(4 * count))
-    check(path, entries(1, 6))
+    assert_opens(path, entries(1, 6))
     assert (f"adding the checksums of {count} entries, from {7 - count} on" in caplog.text) == bool(count)
 
 
 @pytest.mark.parametrize("written", [1, 2, 3])
 def test_completes_partially_written_checksum(tmp_path: Path, written: int) -> None:
-    """The process was killed while it added the checksums of complete entries."""
+    """The process was killed while backfilling checksums."""
     path = tmp_path / "log"
     make_log(path, entries(1, 2), entries(3, 6), closed=False)
     patch(file(path, 1), checksum_offset(file(path, 1), 3) + written, bytes(8 - written))
-    check(path, entries(1, 6))
+    assert_opens(path, entries(1, 6))
 
 
 @pytest.mark.parametrize("last", [1, 2, 6])
 @pytest.mark.parametrize("written", [1, 2, 3])
-def test_an_offset_of_which_a_part_was_written(tmp_path: Path, last: int, written: int) -> None:
+def test_corrects_partially_written_offset(tmp_path: Path, last: int, written: int) -> None:
     path = tmp_path / "log"
-    unit = [make_entry(index, 1, b"x" * 40_000 * index) for index in range(1, last + 1)]
-    make_log(path, unit, closed=False)
+    group = [make_entry(index, 1, b"x" * 40_000 * index) for index in range(1, last + 1)]
+    make_log(path, group, closed=False)
     newest = file(path, 1)
     slot = TABLE + 4 * (last - 1)
     if not any(newest.read_bytes()[slot + written : slot + 4]):
@@ -188,23 +186,23 @@ def test_an_offset_of_which_a_part_was_written(tmp_path: Path, last: int, writte
     patch(newest, slot + written, bytes(4 - written))
     if not any(newest.read_bytes()[slot : slot + 4]):
         return
-    check(path, unit)
+    assert_opens(path, group)
 
 
-def test_a_file_that_ends_within_the_last_unit(tmp_path: Path) -> None:
+def test_trims_file_truncated_in_last_group(tmp_path: Path) -> None:
     for cut in (1, 24, 25, 96):
         path = tmp_path / str(cut)
         make_log(path, entries(1, 2), entries(3, 6), closed=False)
         newest = file(path, 1)
         content = newest.read_bytes()[: entry_offset(newest, 6) - cut]
         newest.write_bytes(content)
-        check(path, entries(1, 6 - -(-cut // 24)))
+        assert_opens(path, entries(1, 6 - -(-cut // 24)))
 
 
 # --- zmq-raft --------------------------------------------------------------------------------------------------------
 
 
-def test_files_without_checksums_stay_without(tmp_path: Path) -> None:
+def test_checksums_not_added_to_zmq_raft_files(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 12))
     without_checksums(tmp_path)
     log = open_log(tmp_path)
@@ -212,7 +210,7 @@ def test_files_without_checksums_stay_without(tmp_path: Path) -> None:
     log.sync()
     log.close()
     assert [b"CRCS" in file(tmp_path, first).read_bytes() for first in (1, 8, 16)] == [False, False, True]
-    check(tmp_path, entries(1, 20))
+    assert_opens(tmp_path, entries(1, 20))
 
 
 def test_zmq_raft_appends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -222,10 +220,10 @@ def test_zmq_raft_appends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
         log = open_log(tmp_path)
     assert "adding the checksums of 3 entries, from 10 on" in caplog.text
     log.close()
-    check(tmp_path, entries(1, 9) + entries(10, 12, 2))
-    # Now the entries have checksums, so damage is found.
+    assert_opens(tmp_path, entries(1, 9) + entries(10, 12, 2))
+    # Now the entries have checksums, so corruption is detected.
     flip(file(tmp_path, 8), entry_offset(file(tmp_path, 8), 3) + 20)
-    refuse(tmp_path, "entry 11 at offset")
+    assert_corrupt(tmp_path, "entry 11 at offset")
 
 
 @pytest.mark.parametrize("kept", [0, 2, 4])
@@ -233,61 +231,65 @@ def test_zmq_raft_appends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
 def test_zmq_raft_replaces_entries(tmp_path: Path, kept: int, written: int) -> None:
     make_log(tmp_path, entries(1, 8), entries(9, 11))
     truncate_as_zmq_raft(file(tmp_path, 8), kept)
-    theirs = entries(8 + kept, 7 + kept + written, 3, b"their data")[: 8 - kept]
-    append_as_zmq_raft(file(tmp_path, 8), *theirs)
-    check(tmp_path, entries(1, 7 + kept) + theirs)
+    replacements = entries(8 + kept, 7 + kept + written, 3, b"their data")[: 8 - kept]
+    append_as_zmq_raft(file(tmp_path, 8), *replacements)
+    assert_opens(tmp_path, entries(1, 7 + kept) + replacements)
 
 
 @pytest.mark.parametrize("kept", range(3))
 def test_zmq_raft_removes_entries(tmp_path: Path, kept: int) -> None:
     make_log(tmp_path, entries(1, 11))
     truncate_as_zmq_raft(file(tmp_path, 8), kept)
-    check(tmp_path, entries(1, 7 + kept))
+    assert_opens(tmp_path, entries(1, 7 + kept))
 
 
-def test_zmq_raft_appends_to_what_a_crash_of_ours_left(tmp_path: Path) -> None:
+def test_zmq_raft_appends_after_zmqraft_crash(tmp_path: Path) -> None:
     path = tmp_path / "log"
     make_log(path, entries(1, 9), closed=False)
     append_as_zmq_raft(file(path, 8), *entries(10, 12, 2))
-    check(path, entries(1, 9) + entries(10, 12, 2))
+    assert_opens(path, entries(1, 9) + entries(10, 12, 2))
 
 
-def test_damage_before_what_zmq_raft_wrote(tmp_path: Path) -> None:
+def test_detects_corruption_before_zmq_raft_entries(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 11))
     flip(file(tmp_path, 8), entry_offset(file(tmp_path, 8), 1) + 20)
     append_as_zmq_raft(file(tmp_path, 8), *entries(12, 13, 2))
-    refuse(tmp_path, "entry 9 at offset")
+    assert_corrupt(tmp_path, "entry 9 at offset")
 
 
-def test_zmq_raft_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
-    """Our last file is full by then, and no longer the newest."""
+def test_zmq_raft_starts_new_file(tmp_path: Path) -> None:
+    """The last zmqraft file is then full and no longer the newest."""
     make_log(tmp_path, entries(1, 9))
     append_as_zmq_raft(file(tmp_path, 8), *entries(10, 15, 2))
     make_log(tmp_path / "theirs", entries(1, 18, 2))
     without_checksums(tmp_path / "theirs")
     shutil.copy(file(tmp_path / "theirs", 16), file(tmp_path, 16))
-    check(tmp_path, entries(1, 9) + entries(10, 18, 2))
+    assert_opens(tmp_path, entries(1, 9) + entries(10, 18, 2))
 
 
-def test_what_zmq_raft_could_not_finish(tmp_path: Path) -> None:
+def test_trims_torn_zmq_raft_write(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 9))
     truncate_as_zmq_raft(file(tmp_path, 8), 1)
     append_as_zmq_raft(file(tmp_path, 8), *entries(9, 12, 2, b"their data"))
     content = file(tmp_path, 8).read_bytes()
     file(tmp_path, 8).write_bytes(content[:-40])
-    check(tmp_path, entries(1, 8) + entries(9, 10, 2, b"their data"))
+    assert_opens(tmp_path, entries(1, 8) + entries(9, 10, 2, b"their data"))
 
 
 @pytest.mark.parametrize("draw", range(4))
-def test_both_write_to_one_log_in_turn(tmp_path: Path, draw: int, seed: int) -> None:
-    """Each closes the log before the other opens it. No entry is lost or reported as damaged."""
+def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) -> None:
+    """zmqraft and zmq-raft alternate, each closing the log before the other opens it."""
     random = Random(1000 * seed + draw)
     term = 1
     expected: list[LogEntry] = []
+
+    def next_entries() -> list[LogEntry]:
+        return [random_entry(random, len(expected) + 1 + number, term) for number in range(random.randint(1, 4))]
+
     for _ in range(25):
         log = open_log(tmp_path, 128)
         found = read_all(log)
-        # If zmq-raft has removed only the last entry, it may return.
+        # If zmq-raft has removed only the last entry, it may reappear.
         assert found in (expected, expected + found[len(expected) : len(expected) + 1])
         expected = found
         for _ in range(random.randrange(3)):
@@ -296,9 +298,7 @@ def test_both_write_to_one_log_in_turn(tmp_path: Path, draw: int, seed: int) -> 
                 log.truncate_after(len(expected))
                 term += 1
             elif len(expected) < 110:
-                more = [
-                    random_entry(random, len(expected) + 1 + number, term) for number in range(random.randint(1, 4))
-                ]
+                more = next_entries()
                 log.append(EntryBatch.from_entries(more))
                 expected = expected + more
             log.sync()
@@ -309,8 +309,6 @@ def test_both_write_to_one_log_in_turn(tmp_path: Path, draw: int, seed: int) -> 
                 truncate_as_zmq_raft(file(tmp_path, 1), len(expected))
                 term += 1
             elif len(expected) < 110:
-                more = [
-                    random_entry(random, len(expected) + 1 + number, term) for number in range(random.randint(1, 4))
-                ]
+                more = next_entries()
                 append_as_zmq_raft(file(tmp_path, 1), *more)
                 expected = expected + more

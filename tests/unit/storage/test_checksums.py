@@ -1,4 +1,4 @@
-"""CRC32C and the checksums of entries: known values, and random operations that compare the twins."""
+"""CRC32C and entry checksums: known values, and differential tests of the compiled module and its fallback."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from support.outcomes import outcome
 
 
 @pytest.fixture(params=[True, False], ids=["hardware", "tables"])
-def calculated(request: pytest.FixtureRequest, build: str) -> Iterator[ModuleType]:
-    """A twin of the checksums. The compiled one is tested with the processor's instructions and with tables."""
+def checksums(request: pytest.FixtureRequest, build: str) -> Iterator[ModuleType]:
+    """Each checksum implementation. The compiled one runs with both the hardware and the table-driven CRC."""
     module = build_module("checksums", build)
     if build == COMPILED:
         module._choose(request.param)
@@ -39,22 +39,22 @@ def calculated(request: pytest.FixtureRequest, build: str) -> Iterator[ModuleTyp
         (b"", 0),
     ],
 )
-def test_known_values(calculated: ModuleType, data: bytes, value: int) -> None:
-    assert calculated.crc32c(data) == value
+def test_known_values(checksums: ModuleType, data: bytes, value: int) -> None:
+    assert checksums.crc32c(data) == value
     for cut in range(len(data) + 1):
-        assert calculated.crc32c(memoryview(data)[cut:], calculated.crc32c(bytearray(data[:cut]))) == value
+        assert checksums.crc32c(memoryview(data)[cut:], checksums.crc32c(bytearray(data[:cut]))) == value
 
 
-def test_an_entry_matches_in_its_place_only(calculated: ModuleType, build: str) -> None:
+def test_checksum_is_bound_to_position(checksums: ModuleType, build: str) -> None:
     entries = [make_entry(index, 3, b"x" * (index % 40 + 1)) for index in range(11, 31)]
     batch = build_module("log_index", build).EntryBatch.from_entries(entries)
-    slots = array("I", calculated.checksum_bytes(batch, 100, 2))
+    slots = array("I", checksums.checksum_bytes(batch, 100, 2))
     ends = array("I", [50, 100, *[100 + end for end in batch.ends]])
     data = bytes(batch.data)
 
     def matching(**changes: Any) -> int:
         given = {"first_index": 9, "data": data, "ends": ends, "slots": slots, "low": 2, "high": 22, **changes}
-        count: int = calculated.count_matching(*given.values())
+        count: int = checksums.count_matching(*given.values())
         return count
 
     assert matching() == 20
@@ -62,12 +62,12 @@ def test_an_entry_matches_in_its_place_only(calculated: ModuleType, build: str) 
     assert matching(data=data[:-1]) == 19
     for position in range(20):
         for bit in (0, 1, 17, 31):
-            damaged = slots[:]
-            damaged[position] ^= 1 << bit
-            assert matching(slots=damaged) == position
-        damaged = slots[:]
-        damaged[position] = 0
-        assert matching(slots=damaged) == position
+            corrupt = slots[:]
+            corrupt[position] ^= 1 << bit
+            assert matching(slots=corrupt) == position
+        corrupt = slots[:]
+        corrupt[position] = 0
+        assert matching(slots=corrupt) == position
         moved = ends[:]
         moved[position + 2] ^= 1
         assert matching(ends=moved) == position
@@ -75,46 +75,28 @@ def test_an_entry_matches_in_its_place_only(calculated: ModuleType, build: str) 
         flipped[batch.end(position) - 1] ^= 0x40
         assert matching(data=flipped) == position
     assert [slot & 3 for slot in slots] == [2] + [0] * 19
-    assert array("I", calculated.checksum_bytes(batch, 100, 0))[1:] == slots[1:]
+    assert array("I", checksums.checksum_bytes(batch, 100, 0))[1:] == slots[1:]
 
 
-def test_the_end_of_an_entry_is_found_by_its_checksum(calculated: ModuleType, build: str) -> None:
+def test_find_end_by_checksum(checksums: ModuleType, build: str) -> None:
     batch = build_module("log_index", build).EntryBatch.from_entries(
         [make_entry(7, 1, b"d" * 700), make_entry(8, 1, b"more")]
     )
-    slot = array("I", calculated.checksum_bytes(batch, 5000, 1))[0]
+    slot = array("I", checksums.checksum_bytes(batch, 5000, 1))[0]
     end = 5000 + batch.end(0)
     data = bytes(batch.data)
-    assert calculated.find_end(7, data, 5000, 5001, 6000, 1, slot) == end
-    assert calculated.find_end(7, data, 5000, 5000 + (end - 5000) % 256, 6000, 256, slot) == end
-    assert calculated.find_end(7, data, 5000, 5001, end, 1, slot) is None
-    assert calculated.find_end(7, data, 5000, end + 1, 6000, 1, slot) is None
-    assert calculated.find_end(7, data[: batch.end(0) - 1], 5000, 5001, 6000, 1, slot) is None
-    assert calculated.find_end(8, data, 5000, 5001, 6000, 1, slot) is None
-    assert calculated.find_end(7, data, 5000, 5001, 6000, 1, 0) is None
+    assert checksums.find_end(7, data, 5000, 5001, 6000, 1, slot) == end
+    assert checksums.find_end(7, data, 5000, 5000 + (end - 5000) % 256, 6000, 256, slot) == end
+    assert checksums.find_end(7, data, 5000, 5001, end, 1, slot) is None
+    assert checksums.find_end(7, data, 5000, end + 1, 6000, 1, slot) is None
+    assert checksums.find_end(7, data[: batch.end(0) - 1], 5000, 5001, 6000, 1, slot) is None
+    assert checksums.find_end(8, data, 5000, 5001, 6000, 1, slot) is None
+    assert checksums.find_end(7, data, 5000, 5001, 6000, 1, 0) is None
 
 
 HOSTILE: list[Any] = [
-    *(
-        None,
-        True,
-        -1,
-        0,
-        1,
-        5,
-        2**31,
-        2**32 - 1,
-        2**32,
-        2**62,
-        2**63,
-        2**64,
-        10**30,
-        1.0,
-        "text",
-        b"",
-        b"bytes",
-        object,
-    ),
+    *(None, True, -1, 0, 1, 5, 2**31, 2**32 - 1, 2**32, 2**62, 2**63, 2**64, 10**30),
+    *(1.0, "text", b"", b"bytes", object),
     *([], (), {}, array("I"), array("I", [1, 2, 2**32 - 1]), array("I", [9, 5]), array("B", b"123"), bytearray(30)),
     *(memoryview(bytes(12))[::2], memoryview(bytes(40))),
 ]
@@ -122,7 +104,7 @@ HOSTILE: list[Any] = [
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize("seed", range(4))
-def test_both_twins_alike(build: str, seed: int) -> None:
+def test_compiled_matches_fallback(build: str, seed: int) -> None:
     random = Random(seed)
     modules = [build_module("checksums", which) for which in (PURE, build)]
     batches = [build_module("log_index", which).EntryBatch for which in (PURE, build)]
@@ -140,37 +122,30 @@ def test_both_twins_alike(build: str, seed: int) -> None:
         else:
             first = random.choice((0, 1, 5, 2**33, 2**53 - 100))
             entries = [random_entry(random, 1 + number, 1, 300) for number in range(random.randint(1, 6))]
-            made = [batch.from_entries(entries).with_first_index(first + 1) for batch in batches]
+            built = [batch.from_entries(entries).with_first_index(first + 1) for batch in batches]
             base, mark = random.choice((0, 100, 2**30, 2**32 - 200)), random.choice((0, 1, 2))
             if kind == "checksum_bytes":
                 given = [or_hostile(base), or_hostile(mark)]
-                arguments = [[batch, *given] for batch in made]
+                arguments = [[batch, *given] for batch in built]
             else:
                 low = random.randint(0, 2)
                 base = random.choice((0, 100, 2**30))
-                slots = array("I", modules[0].checksum_bytes(made[0], base, mark))
+                slots = array("I", modules[0].checksum_bytes(built[0], base, mark))
                 if random.random() < 0.3:
                     slots[random.randrange(len(slots))] ^= 1 << random.randrange(32)
-                ends = array("I", [base] * low + [base + end for end in made[0].ends])
+                ends = array("I", [base] * low + [base + end for end in built[0].ends])
                 if low == 0:
-                    ends = array("I", made[0].ends)
+                    ends = array("I", built[0].ends)
                 if random.random() < 0.2:
                     ends[random.randrange(len(ends))] = random.getrandbits(random.choice((6, 32)))
-                content: Any = bytes(made[0].data)[: random.choice((None, None, -1, 3))]
+                content: Any = bytes(built[0].data)[: random.choice((None, None, -1, 3))]
                 content = or_hostile(random.choice((bytes, bytearray, memoryview))(content))
                 high = low + random.randint(0, len(slots))
                 if kind == "count_matching":
                     given = [first + 1 - low if first else 0, content, ends, slots, low, high]
                 else:
-                    given = [
-                        first + 1,
-                        content,
-                        base,
-                        base + random.randint(0, 30),
-                        base + 400,
-                        random.choice((1, 3, 256)),
-                    ]
-                    given.append(slots[0])
+                    start, step = base + random.randint(0, 30), random.choice((1, 3, 256))
+                    given = [first + 1, content, base, start, base + 400, step, slots[0]]
                 given = [or_hostile(value) for value in given]
                 arguments = [given, given]
         results = [outcome(partial(call, *values)) for call, values in zip(function, arguments, strict=True)]

@@ -1,4 +1,4 @@
-"""Compaction of every kind of log: the first index, the request ids, and which files are deleted."""
+"""Log compaction in memory and on disk: the first index, request ids, and pruning of files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, forget_requests, make_entry, read_all
+from support.logs import batch_of, fill, forget_requests, make_entry, open_log, ranges, read_all
 from support.zmq_raft_files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
@@ -21,36 +21,27 @@ PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 START = 1_700_000_000
 
 
-def open_files(disk: SimulatedDisk | ProbeFileSystem, **options: int) -> FileLog:
-    return FileLog.open("/data/log", "/data/snap", fs=disk, **{"capacity": 8, **options})
-
-
 class Logs:
-    """A log, which `crash` replaces by what a crash leaves of it."""
+    """Holds a log. `crash` replaces it with the log recovered after a crash."""
 
     def __init__(self, kind: str) -> None:
         self.disk = SimulatedDisk()
-        self.log: LogBase = open_files(self.disk) if kind == "files" else MemoryLog()
+        self.log: LogBase = open_log(self.disk) if kind == "files" else MemoryLog()
 
     def crash(self) -> LogBase:
         if isinstance(self.log, MemoryLog):
             self.log = self.log.crash()
         else:
             self.disk = self.disk.crash()
-            self.log = open_files(self.disk)
+            self.log = open_log(self.disk)
         return self.log
 
 
 @pytest.fixture(params=["memory", "files"])
 def logs(request: pytest.FixtureRequest) -> Iterator[Logs]:
-    made = Logs(request.param)
-    yield made
-    made.log.close()
-
-
-def fill(log: LogBase, count: int, term: int = 1) -> None:
-    log.append(batch_of(*(make_entry(log.last_index + number, term) for number in range(1, count + 1))))
-    log.sync()
+    logs = Logs(request.param)
+    yield logs
+    logs.log.close()
 
 
 def compact(log: LogBase, index: int, data: bytes = b"state", context: SnapshotContext | None = None) -> None:
@@ -60,7 +51,7 @@ def compact(log: LogBase, index: int, data: bytes = b"state", context: SnapshotC
     log.compact(snapshot)
 
 
-def test_a_failing_state_machine_leaves_everything_as_it_was(logs: Logs) -> None:
+def test_state_machine_failure_leaves_log_unchanged(logs: Logs) -> None:
     def chunks() -> Iterator[bytes]:
         yield b"some"
         raise RuntimeError("it fails")
@@ -74,7 +65,7 @@ def test_a_failing_state_machine_leaves_everything_as_it_was(logs: Logs) -> None
     assert log.first_index == 6
 
 
-def test_sizes(logs: Logs) -> None:
+def test_size_between(logs: Logs) -> None:
     log = logs.log
     fill(log, 30)
     size = make_entry(1).to_bytes()
@@ -91,7 +82,7 @@ def test_random_compactions(logs: Logs, seed: int) -> None:
     random = Random(seed)
     log = logs.log
     entries = []
-    snapshot = forgotten = 0
+    snapshot = expired = 0
     for _ in range(40):
         kind = random.random()
         if kind < 0.5:
@@ -102,8 +93,8 @@ def test_random_compactions(logs: Logs, seed: int) -> None:
             snapshot = random.randint(snapshot + 1, log.last_index)
             compact(log, snapshot)
         elif kind < 0.8:
-            forgotten = max(forgotten, random.randint(0, log.last_index))
-            forget_requests(log, START + forgotten + 1)
+            expired = max(expired, random.randint(0, log.last_index))
+            forget_requests(log, START + expired + 1)
             if (remove := log.begin_prune(random.randint(0, 2))) is not None:
                 remove()
         elif kind < 0.9:
@@ -111,22 +102,21 @@ def test_random_compactions(logs: Logs, seed: int) -> None:
             log.truncate_after(index)
             log.sync()
             del entries[index:]
-            forgotten = min(forgotten, index)
+            expired = min(expired, index)
         else:
             log = logs.crash()
         assert read_all(log) == entries[snapshot:]
         for entry in random.sample(entries, min(len(entries), 5)):
-            if entry.index > forgotten:
+            if entry.index > expired:
                 assert log.find_request(entry.request_id) == entry.index
 
 
 # --- request ids and the configuration -------------------------------------------------------------------------------
 
 
-def test_ids_come_from_the_snapshot_where_there_are_no_files() -> None:
-    """A peer that got the snapshot from another peer has no such files."""
-    disk, context = SimulatedDisk(), SnapshotContext(PEERS, 4, b"", 1234)
-    log = open_files(disk)
+def test_request_ids_load_from_snapshot() -> None:
+    """A peer that received the snapshot has no index files for these entries."""
+    log = open_log(SimulatedDisk())
     fill(log, 10)
     context = SnapshotContext(PEERS, 4, log.packed_requests(7), 1234)
     log.close()
@@ -134,7 +124,7 @@ def test_ids_come_from_the_snapshot_where_there_are_no_files() -> None:
     other.mkdir("/data")
     SnapshotWriter("/data/snap", 7, 1, fs=other, context=context).finish().close()
     for _ in range(2):
-        log = open_files(other)
+        log = open_log(other)
         assert [log.find_request(make_entry(index).request_id) for index in range(1, 9)] == [*range(1, 8), None]
         assert (log.prune_index, log.requests_forgotten_until) == (0, 1234)
         assert log.snapshot.context == context
@@ -152,7 +142,7 @@ def test_ids_come_from_the_snapshot_where_there_are_no_files() -> None:
         (b"REQS\x0c\0\0\0\2" + bytes(11), "bad request ids at offset"),
     ],
 )
-def test_a_context_that_does_not_decode(extensions: bytes, part: str) -> None:
+def test_rejects_undecodable_context(extensions: bytes, part: str) -> None:
     disk = SimulatedDisk()
     SnapshotWriter("/snap", 9, 2, fs=disk).finish().close()
     handle = disk.open("/snap", write=True)
@@ -165,25 +155,21 @@ def test_a_context_that_does_not_decode(extensions: bytes, part: str) -> None:
         SnapshotFile.open("/snap", fs=disk)
 
 
-def test_packed_ids_that_go_back_are_damage() -> None:
+def test_rejects_unordered_request_ids() -> None:
     disk = SimulatedDisk()
     disk.mkdir("/data")
     context = SnapshotContext(PEERS, 1, b"a" * 12 + bytes([5, *bytes(7)]) + b"b" * 12 + bytes([4, *bytes(7)]))
     SnapshotWriter("/data/snap", 9, 2, fs=disk, context=context).finish().close()
     with pytest.raises(CorruptionError, match="the snapshot of index 9: the request id of entry 4 does not follow"):
-        open_files(disk)
+        open_log(disk)
 
 
 # --- files -----------------------------------------------------------------------------------------------------------
 
 
-def ranges(log: FileLog) -> list[tuple[int, int]]:
-    return [(first, last) for _, first, last in log.index_files()]
-
-
-def test_files_go_at_once_if_the_snapshot_has_their_request_ids() -> None:
+def test_prunes_immediately_if_snapshot_has_request_ids() -> None:
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 40)
     compact(log, 30)
     remove = log.begin_prune()
@@ -191,15 +177,15 @@ def test_files_go_at_once_if_the_snapshot_has_their_request_ids() -> None:
     remove()
     assert ranges(log) == [(24, 31), (32, 39), (40, 40)]
     log.close()
-    log = open_files(disk.crash())
+    log = open_log(disk.crash())
     assert [log.find_request(make_entry(index).request_id) for index in (1, 30, 40)] == [1, 30, 40]
     log.close()
 
 
-def test_files_go_when_neither_entries_nor_ids_are_needed() -> None:
+def test_prunes_only_after_request_ids_expire() -> None:
     """The snapshot lacks request ids, like one of zmq-raft."""
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 40)
     all_files = [(1, 7), (8, 15), (16, 23), (24, 31), (32, 39), (40, 40)]
     assert ranges(log) == all_files
@@ -221,7 +207,7 @@ def test_files_go_when_neither_entries_nor_ids_are_needed() -> None:
     assert ranges(log) == all_files[3:]
     assert [disk.kind(path) for path in paths] == [None, None, None, "file", "file", "file"]
     log.close()
-    log = open_files(disk.crash())
+    log = open_log(disk.crash())
     assert (ranges(log), log.first_index, log.capacity) == (all_files[3:], 31, 8)
     # The newest file always stays.
     compact(log, 40)
@@ -230,9 +216,9 @@ def test_files_go_when_neither_entries_nor_ids_are_needed() -> None:
     log.close()
 
 
-def test_a_half_done_removal_leaves_no_gap() -> None:
+def test_interrupted_prune_leaves_no_gap() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 40)
     compact(log, 30)
     forget_requests(log, START + 1000)
@@ -245,32 +231,29 @@ def test_a_half_done_removal_leaves_no_gap() -> None:
         fill(log, 1)
     log.close()
     disk.fail_at = None
-    log = open_files(disk)
+    log = open_log(disk)
     assert [entry.index for entry in read_all(log)] == list(range(31, 41))
     log.close()
 
 
 @pytest.mark.parametrize("number", range(20))
-def test_any_failed_call_of_a_compaction(number: int) -> None:
-    """A failure before the snapshot is put in place does not affect the log.
-
-    After a later one, the log accepts nothing more.
-    """
+def test_io_error_at_each_compaction_step(number: int) -> None:
+    """A failure before the snapshot is activated leaves the log usable. A later one stops all writes."""
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     disk.fail_at = len(disk.events) + number
-    placing = False
+    activating = False
     try:
         snapshot = log.begin_snapshot(12, SnapshotContext(PEERS, 1))([b"state"])
-        place = log.begin_compaction(snapshot)
-        placing = True
-        place()
+        activate = log.begin_compaction(snapshot)
+        activating = True
+        activate()
         log.compact(snapshot)
     except StorageFailedError:
-        assert (log.failure is not None) == placing
+        assert (log.failure is not None) == activating
         assert log.first_index == 1
-        if not placing:
+        if not activating:
             fill(log, 1)
             compact(log, 12)
     else:
@@ -278,18 +261,18 @@ def test_any_failed_call_of_a_compaction(number: int) -> None:
     log.close()
     del log
     disk.fail_at = None
-    log = open_files(disk)
+    log = open_log(disk)
     assert log.first_index in (1, 13)
     log.close()
 
 
-def test_a_snapshot_that_waited_is_found_again() -> None:
+def test_pending_snapshot_survives_restart() -> None:
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     log.begin_snapshot(12, SnapshotContext(PEERS, 1))([b"state"]).close()
     log.close()
-    log = open_files(disk.crash())
+    log = open_log(disk.crash())
     assert log.first_index == 1
     snapshot = log.find_snapshot()
     assert snapshot is not None
@@ -299,7 +282,7 @@ def test_a_snapshot_that_waited_is_found_again() -> None:
     log.close()
 
 
-def test_a_damaged_one_that_waited_is_not_used(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+def test_discards_invalid_pending_snapshot(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", old_snapshots_max=1)
     fill(log, 20)
     for index in (3, 4, 5):
@@ -310,16 +293,15 @@ def test_a_damaged_one_that_waited_is_not_used(caplog: pytest.LogCaptureFixture,
     assert log.find_snapshot() is None
     SnapshotFile.create(tmp_path / "snap.next", 5, 1).close()
     assert log.find_snapshot() is None
-    assert [
-        part in caplog.text for part in ("incomplete", "breaks off", "not newer than the log's snapshot (index 5)")
-    ] == [True] * 3
+    for part in ("incomplete", "breaks off", "not newer than the log's snapshot (index 5)"):
+        assert part in caplog.text
     assert not list(tmp_path.glob("snap.*"))
     log.close()
 
 
-def test_who_reads_the_snapshot_before_goes_on_and_its_file_is_closed_with_the_last_reader() -> None:
+def test_old_snapshot_closes_with_last_reader() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     compact(log, 5, b"old")
     old = log.snapshot
@@ -332,10 +314,10 @@ def test_who_reads_the_snapshot_before_goes_on_and_its_file_is_closed_with_the_l
     assert not [path for path in disk.open_paths.values() if "snap" in path]
 
 
-# --- a large one is written in bounded pieces ------------------------------------------------------------------------
+# --- large snapshots --------------------------------------------------------------------------------------------------
 
 
-def test_syncs_are_bounded() -> None:
+def test_snapshot_syncs_are_bounded() -> None:
     """Otherwise, syncing another file could take as long as writing a whole snapshot."""
     disk = ProbeFileSystem(SimulatedDisk())
     data = bytes(range(256)) * 4096 * 5
@@ -353,7 +335,7 @@ def test_syncs_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("sizes", [[65536], [1, 65535, 1], [70_000, 60_000, 1_000], [300_000], [10] * 7000, []])
-def test_what_is_read_of_a_new_snapshot_is_compared_with_what_was_written(sizes: list[int]) -> None:
+def test_snapshot_reads_are_verified_against_writes(sizes: list[int]) -> None:
     disk = SimulatedDisk()
     random = Random(len(sizes))
     chunks = [random.randbytes(size) for size in sizes]

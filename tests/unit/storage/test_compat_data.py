@@ -1,4 +1,4 @@
-"""Read and continue the data directories and state files that zmq-raft wrote."""
+"""Read and append to data directories and state files written by zmq-raft."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def entries_of(name: str) -> list[LogEntry]:
     ]
 
 
-def test_every_directory_is_expected() -> None:
+def test_all_directories_have_expectations() -> None:
     assert {path.name for path in DATA.iterdir() if path.is_dir()} == {*DIRECTORIES}
     assert len(DIRECTORIES) == 4
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_directory(name: str, tmp_path: Path) -> None:
+def test_reads_directory(name: str, tmp_path: Path) -> None:
     expected, entries = EXPECTED[name], entries_of(name)
     path = copy_of(name, tmp_path)
     before = {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
@@ -56,11 +56,8 @@ def test_directory(name: str, tmp_path: Path) -> None:
     assert (log.first_index, log.last_index) == (expected["first_index"], expected["last_index"])
     assert (log.last_term, log.capacity) == (expected["last_term"], 8)
     snapshot = expected["snapshot"]
-    assert (log.snapshot.index, log.snapshot.term, log.snapshot.size) == (
-        snapshot["index"],
-        snapshot["term"],
-        snapshot["size"],
-    )
+    assert (log.snapshot.index, log.snapshot.term) == (snapshot["index"], snapshot["term"])
+    assert log.snapshot.size == snapshot["size"]
     assert log.snapshot.read(0, 1 << 20) == bytes.fromhex(snapshot.get("data", ""))
     assert read_all(log) == entries
     assert log.term_runs() == EntryBatch.from_entries(entries).term_runs()
@@ -73,7 +70,7 @@ def test_directory(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_directory_is_written_on(name: str, tmp_path: Path) -> None:
+def test_appends_to_directory(name: str, tmp_path: Path) -> None:
     path, entries = copy_of(name, tmp_path), entries_of(name)
     log = FileLog.open(path / "log", path / "snap")
     term = log.last_term + 1
@@ -90,7 +87,7 @@ def test_directory_is_written_on(name: str, tmp_path: Path) -> None:
     log.close()
 
 
-def test_entries_below_the_snapshot_keep_their_request_ids(tmp_path: Path) -> None:
+def test_compacted_entries_keep_request_ids(tmp_path: Path) -> None:
     path = copy_of("compacted", tmp_path)
     log = FileLog.open(path / "log", path / "snap")
     below = [entry for entry in entries_of("multifile") if entry.index <= 10]
@@ -103,15 +100,15 @@ def test_entries_below_the_snapshot_keep_their_request_ids(tmp_path: Path) -> No
     log.close()
 
 
-def test_files_written_here_are_the_same_byte_for_byte(tmp_path: Path) -> None:
+def test_files_are_byte_identical(tmp_path: Path) -> None:
     source = DATA / "multifile"
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
     log.append(EntryBatch.from_entries(entries_of("multifile")))
     log.sync()
     log.close()
-    theirs = sorted(path.relative_to(source) for path in source.rglob("*"))
-    assert sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*")) == theirs
-    for name in theirs:
+    expected = sorted(path.relative_to(source) for path in source.rglob("*"))
+    assert sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*")) == expected
+    for name in expected:
         if (source / name).is_file():
             assert without_meta((tmp_path / name).read_bytes()) == without_meta((source / name).read_bytes())
 
@@ -122,7 +119,7 @@ def without_meta(content: bytes) -> bytes:
     return without_segment(plain, b"CRCS") if b"CRCS" in plain else plain
 
 
-def test_meta_of_their_files(tmp_path: Path) -> None:
+def test_reads_meta_segments(tmp_path: Path) -> None:
     path = copy_of("installed", tmp_path)
     file = IndexFile.open(str(path / "log/00000/00/00/00000000000033.rlog"), writable=False)
     assert file.meta == {"created": "2026-11-23T02:53:59.494Z", "hostname": "vm"}
@@ -137,7 +134,7 @@ def test_meta_of_their_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["raft.pers", "raft-torn.pers"])
-def test_state_file(name: str, tmp_path: Path) -> None:
+def test_reads_and_updates_state_file(name: str, tmp_path: Path) -> None:
     path, expected = copy_of(name, tmp_path), EXPECTED[name]
     content = path.read_bytes()
     state = RaftPersistence.open(path, peer_id="1", cluster=b"secret")
@@ -164,7 +161,7 @@ def test_state_file(name: str, tmp_path: Path) -> None:
         RaftPersistence.open(path, peer_id="2", cluster=b"secret")
 
 
-def test_appending_after_a_snapshot_of_theirs(tmp_path: Path) -> None:
+def test_appends_after_zmq_raft_snapshot(tmp_path: Path) -> None:
     path = copy_of("installed", tmp_path)
     log = FileLog.open(path / "log", path / "snap")
     log.truncate_after(50)

@@ -1,10 +1,9 @@
-"""Open every disk that a crash could leave: nothing acknowledged is lost, and the log can be continued.
+"""Recover from every possible crash state: no acknowledged write is lost, and the log accepts appends.
 
-`support.crashes` lists the possible disks. If there are too many, ``--seed`` determines which are tried.
+`support.crashes` enumerates the states. If there are too many, ``--seed`` selects a sample. ``ZMQRAFT_CRASH_STATES``
+sets its approximate size (default: 2,000), and ``-s`` prints the actual counts::
 
     ZMQRAFT_CRASH_STATES=200000 pytest tests/unit/storage/test_crash_enumeration.py -s
-
-tries about that many (default: 4,000), and prints how many there were.
 """
 
 from __future__ import annotations
@@ -59,40 +58,40 @@ def log_scenario(
     def open_(fs: FileSystem) -> FileLog:
         return open_log(fs, capacity, data_size_max=data_size_max)
 
-    def prepare(fs: SimulatedDisk, told: LogOracle) -> SimulatedDisk | None:
+    def prepare(fs: SimulatedDisk, oracle: LogOracle) -> SimulatedDisk | None:
         log = open_(fs)
-        before(log, told)
+        before(log, oracle)
         if torn is not None:
             if torn == KILLED:
                 return fs
             random = Random(torn)
             items = [item for item in fs.unsynced() if item.number or torn != OFFSETS]
             return fs.crash(item for item in items if torn == OFFSETS or random.random() < 0.7)
-        told.sync(log)
+        oracle.sync(log)
         if cut_after is not None:
             fs.cut_after = cut_after
             with pytest.raises(PowerCut):
-                told.truncate_after(log, 4)
+                oracle.truncate_after(log, 4)
             return fs.crash(fs.draw(Random(cut_after)))
         if closed:
             log.close()
         return None
 
-    def run(fs: FileSystem, told: LogOracle) -> None:
+    def run(fs: FileSystem, oracle: LogOracle) -> None:
         log = open_(fs)
-        workload(log, told)
+        workload(log, oracle)
         log.close()
 
-    def check(disk: SimulatedDisk, told: LogOracle) -> None:
+    def check(disk: SimulatedDisk, oracle: LogOracle) -> None:
         log = open_(disk)
         found = read_all(log, 100_000)
-        told.check(found)
-        told.durable = found
-        told.append(log, 3, 99, 30)
-        told.sync(log)
-        again = open_(disk.crash())
-        assert read_all(again, 100_000) == told.durable
-        again.close()
+        oracle.check(found)
+        oracle.durable = found
+        oracle.append(log, 3, 99, 30)
+        oracle.sync(log)
+        reopened = open_(disk.crash())
+        assert read_all(reopened, 100_000) == oracle.durable
+        reopened.close()
         log.close()
 
     return prepare, run, LogOracle, check
@@ -104,140 +103,140 @@ OFFSETS = -1
 KILLED = -2
 
 
-def nothing(log: FileLog, told: LogOracle) -> None:
+def write_nothing(log: FileLog, oracle: LogOracle) -> None:
     pass
 
 
-def some(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 3, 1, 20)
-    told.sync(log)
-    told.append(log, 2, 1, 200)
+def write_some(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 3, 1, 20)
+    oracle.sync(log)
+    oracle.append(log, 2, 1, 200)
 
 
-def tear(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 2, 1, 40)
-    told.sync(log)
-    told.append(log, 90, 1, 25)
+def write_unsynced(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 2, 1, 40)
+    oracle.sync(log)
+    oracle.append(log, 90, 1, 25)
 
 
-def append_one(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 1, 2, 10)
-    told.sync(log)
+def append_one(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 1, 2, 10)
+    oracle.sync(log)
 
 
-def append_large_ones(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 3, 2, 300)
-    told.sync(log)
-    told.append(log, 1, 2, 1)
-    told.append(log, 1, 2, 500)
-    told.sync(log)
+def append_large(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 3, 2, 300)
+    oracle.sync(log)
+    oracle.append(log, 1, 2, 1)
+    oracle.append(log, 1, 2, 500)
+    oracle.sync(log)
 
 
-def append_some(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 30, 2, 70)
-    told.sync(log)
+def append_some(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 30, 2, 70)
+    oracle.sync(log)
 
 
-def append_many(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 1000, 2, 8)
-    told.sync(log)
+def append_many(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 1000, 2, 8)
+    oracle.sync(log)
 
 
-def append_across_files(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 20, 2, 15)
-    told.sync(log)
+def append_across_files(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 20, 2, 15)
+    oracle.sync(log)
     log.prepare()
-    told.append(log, 3, 2, 100)
-    told.sync(log)
+    oracle.append(log, 3, 2, 100)
+    oracle.sync(log)
 
 
-def start_files_early(log: FileLog, told: LogOracle) -> None:
-    """Large entries start a new file, which comes before the one that was made ahead."""
+def roll_over_early(log: FileLog, oracle: LogOracle) -> None:
+    """Large entries force an early rollover, before the index at which the spare file starts."""
     log.prepare()
-    told.append(log, 2, 2, 200)
-    told.sync(log)
+    oracle.append(log, 2, 2, 200)
+    oracle.sync(log)
     log.prepare()
-    told.truncate_after(log, 5)
-    told.append(log, 2, 3)
+    oracle.truncate_after(log, 5)
+    oracle.append(log, 2, 3)
     log.prepare()
-    told.sync(log)
+    oracle.sync(log)
 
 
-def append_while_syncing(log: FileLog, told: LogOracle) -> None:
+def append_while_syncing(log: FileLog, oracle: LogOracle) -> None:
     for _ in range(3):
-        told.append(log, 2, 2, 60)
+        oracle.append(log, 2, 2, 60)
         known = read_all(log, 100_000)
         finish = log.begin_sync()
-        told.append(log, 3, 2, 60)
+        oracle.append(log, 3, 2, 60)
         assert finish is not None
         finish()
-        told.durable = known
-        told.sync(log)
+        oracle.durable = known
+        oracle.sync(log)
 
 
-def truncate_within_a_file(log: FileLog, told: LogOracle) -> None:
-    told.truncate_after(log, log.last_index - 2)
-    told.append(log, 2, 3, 40)
-    told.sync(log)
+def truncate_within_file(log: FileLog, oracle: LogOracle) -> None:
+    oracle.truncate_after(log, log.last_index - 2)
+    oracle.append(log, 2, 3, 40)
+    oracle.sync(log)
 
 
-def truncate_across_files(log: FileLog, told: LogOracle) -> None:
-    told.truncate_after(log, 4)
-    told.append(log, 5, 3, 40)
-    told.sync(log)
+def truncate_across_files(log: FileLog, oracle: LogOracle) -> None:
+    oracle.truncate_after(log, 4)
+    oracle.append(log, 5, 3, 40)
+    oracle.sync(log)
 
 
-def truncate_what_is_not_synced(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 12, 2, 40)
-    told.truncate_after(log, 9)
-    told.append(log, 1, 3, 40)
-    told.truncate_after(log, 9)
-    told.append(log, 2, 4, 140)
-    told.sync(log)
+def truncate_unsynced(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 12, 2, 40)
+    oracle.truncate_after(log, 9)
+    oracle.append(log, 1, 3, 40)
+    oracle.truncate_after(log, 9)
+    oracle.append(log, 2, 4, 140)
+    oracle.sync(log)
 
 
-def over_files(log: FileLog, told: LogOracle) -> None:
-    told.append(log, 20, 1, 30)
+def write_three_files(log: FileLog, oracle: LogOracle) -> None:
+    oracle.append(log, 20, 1, 30)
 
 
 # --- compaction ------------------------------------------------------------------------------------------------------
 
 
 class CompactionOracle(LogOracle):
-    """Also records the index of the current snapshot, and those of snapshots that may have replaced it."""
+    """Also tracks the indexes of the current snapshot and of snapshots that may have replaced it."""
 
     def __init__(self) -> None:
         super().__init__()
         self.snapshots = {0}
 
 
-def compact(log: FileLog, told: CompactionOracle, index: int) -> None:
+def compact(log: FileLog, oracle: CompactionOracle, index: int) -> None:
     context = SnapshotContext(PEERS[:index], index, log.packed_requests(index), 7)
     data = snapshot_data(index)
     snapshot = log.begin_snapshot(index, context)(data[at : at + 600] for at in range(0, len(data), 600))
-    place = log.begin_compaction(snapshot)
-    told.snapshots.add(index)
-    place()
-    told.snapshots = {index}
+    activate = log.begin_compaction(snapshot)
+    oracle.snapshots.add(index)
+    activate()
+    oracle.snapshots = {index}
     log.compact(snapshot)
 
 
 def compaction_scenario() -> Scenario:
-    """Compact twice, the second time above the remembered request ids, and delete unneeded files."""
+    """Compact twice, the second time past the retained request ids, and prune obsolete files."""
 
-    def prepare(fs: SimulatedDisk, told: CompactionOracle) -> None:
+    def prepare(fs: SimulatedDisk, oracle: CompactionOracle) -> None:
         log = open_log(fs, 8)
-        told.append(log, 20, 1, 10)
-        told.sync(log)
+        oracle.append(log, 20, 1, 10)
+        oracle.sync(log)
         log.close()
 
-    def run(fs: FileSystem, told: CompactionOracle) -> None:
+    def run(fs: FileSystem, oracle: CompactionOracle) -> None:
         log = open_log(fs, 8)
-        compact(log, told, 3)
-        told.append(log, 4, 1, 10)
+        compact(log, oracle, 3)
+        oracle.append(log, 4, 1, 10)
         log.sync()
-        told.durable = [*told.durable[: log.snapshot.index], *read_all(log)]
-        compact(log, told, 18)
+        oracle.durable = [*oracle.durable[: log.snapshot.index], *read_all(log)]
+        compact(log, oracle, 18)
         forget_requests(log, 1_700_000_000 + 19)
         for remove in (log.begin_prune(1), log.begin_prune()):
             assert remove is not None
@@ -245,36 +244,36 @@ def compaction_scenario() -> Scenario:
         assert log.begin_prune() is None
         log.close()
 
-    def check(disk: SimulatedDisk, told: CompactionOracle) -> None:
+    def check(disk: SimulatedDisk, oracle: CompactionOracle) -> None:
         log = open_log(disk, 8)
         index = log.snapshot.index
-        assert index in told.snapshots
+        assert index in oracle.snapshots
         found = read_all(log, 100_000)
-        assert found[: len(told.durable) - index] == told.durable[index:]
-        assert log.last_index >= len(told.durable)
+        assert found[: len(oracle.durable) - index] == oracle.durable[index:]
+        assert log.last_index >= len(oracle.durable)
         if index:
             assert log.snapshot.read(0, 10_000) == snapshot_data(index)
             assert log.snapshot.context.peers == PEERS[:index]
-        for entry in told.durable[18:]:
+        for entry in oracle.durable[18:]:
             assert log.find_request(entry.request_id) == entry.index
         if index < 18:
-            assert log.find_request(told.durable[0].request_id) == 1
-        waiting = log.find_snapshot()
-        if waiting is not None:
-            assert waiting.read(0, 10_000) == snapshot_data(waiting.index)
-            waiting.close()
+            assert log.find_request(oracle.durable[0].request_id) == 1
+        pending = log.find_snapshot()
+        if pending is not None:
+            assert pending.read(0, 10_000) == snapshot_data(pending.index)
+            pending.close()
         if index < 18:
-            compact(log, told, 18)
+            compact(log, oracle, 18)
         forget_requests(log, 1_700_000_000 + 19)
         if (remove := log.begin_prune()) is not None:
             remove()
         assert log.index_files()[0][1] == 16
-        told.append(log, 3, 9, 30)
+        oracle.append(log, 3, 9, 30)
         log.sync()
         found = read_all(log)
-        again = open_log(disk.crash(), 8)
-        assert (again.snapshot.index, read_all(again)) == (18, found)
-        again.close()
+        reopened = open_log(disk.crash(), 8)
+        assert (reopened.snapshot.index, read_all(reopened)) == (18, found)
+        reopened.close()
         log.close()
 
     return prepare, run, CompactionOracle, check
@@ -288,28 +287,28 @@ def state_of(state: RaftPersistence) -> tuple[Any, ...]:
 
 
 def state_scenario(size_max: int) -> Scenario:
-    def prepare(fs: SimulatedDisk, told: list[Any]) -> None:
+    def prepare(fs: SimulatedDisk, oracle: list[Any]) -> None:
         state = open_state(fs, size_max)
         state.update_vote(1, "1")
-        told[:] = [state_of(state)]
+        oracle[:] = [state_of(state)]
 
-    def update(fs: FileSystem, told: list[Any]) -> None:
+    def update(fs: FileSystem, oracle: list[Any]) -> None:
         """Record the last durable values, and the values that are being stored."""
         state = open_state(fs, size_max)
         for term in range(2, 6):
-            told[1:] = [(term, f"peer {term}", state.peers, state.peers_index)]
+            oracle[1:] = [(term, f"peer {term}", state.peers, state.peers_index)]
             state.update_vote(term, f"peer {term}")
-            told[:] = [state_of(state)]
-            told[1:] = [(term, f"peer {term}", PEERS[:term], term)]
+            oracle[:] = [state_of(state)]
+            oracle[1:] = [(term, f"peer {term}", PEERS[:term], term)]
             state.update_peers(PEERS[:term] if term < 5 else PEERS, b"123456789012", term)
-            told[:] = [state_of(state)]
+            oracle[:] = [state_of(state)]
         state.close()
 
-    def check(disk: SimulatedDisk, told: list[Any]) -> None:
+    def check(disk: SimulatedDisk, oracle: list[Any]) -> None:
         state = open_state(disk, size_max)
         values = state_of(state)
         # In the last update, the list of peers does not match the index.
-        assert values in told or (values[3] == 5 and values[2] == PEERS)
+        assert values in oracle or (values[3] == 5 and values[2] == PEERS)
         state.update_vote(50, "1")
         state.close()
         state = open_state(disk.crash(), size_max)
@@ -323,21 +322,21 @@ def applied_scenario() -> Scenario:
     def open_applied(fs: FileSystem) -> StatePersistence:
         return StatePersistence.open("/data/state.pers", size_max=700, fs=fs)
 
-    def prepare(fs: SimulatedDisk, told: list[int]) -> None:
+    def prepare(fs: SimulatedDisk, oracle: list[int]) -> None:
         open_applied(fs).update(1)
 
-    def update(fs: FileSystem, told: list[int]) -> None:
+    def update(fs: FileSystem, oracle: list[int]) -> None:
         """Record the last durable index."""
         state = open_applied(fs)
         for index in range(2, 60):
             state.update(index, durable=index % 7 == 0)
             if index % 7 == 0:
-                told[:] = [index]
+                oracle[:] = [index]
         state.close()
 
-    def check(disk: SimulatedDisk, told: list[int]) -> None:
+    def check(disk: SimulatedDisk, oracle: list[int]) -> None:
         state = open_applied(disk)
-        assert (told or [1])[0] <= state.last_applied < 60
+        assert (oracle or [1])[0] <= state.last_applied < 60
         state.update(100)
         state.close()
         assert open_applied(disk.crash()).last_applied == 100
@@ -348,41 +347,44 @@ def applied_scenario() -> Scenario:
 def snapshot_scenario() -> Scenario:
     chunks = [b"old state" * 50, b"new state" * 200]
 
-    def prepare(fs: SimulatedDisk, told: list[int]) -> None:
+    def prepare(fs: SimulatedDisk, oracle: list[int]) -> None:
         fs.mkdir("/data")
         fs.sync_directory("/")
         SnapshotFile.create("/data/snap", 1, 1, [chunks[0]], fs=fs).close()
 
-    def replace(fs: FileSystem, told: list[int]) -> None:
+    def replace(fs: FileSystem, oracle: list[int]) -> None:
         SnapshotFile.create("/data/snap", 2, 1, [chunks[1][:700], chunks[1][700:]], fs=fs).close()
-        told.append(2)
+        oracle.append(2)
 
-    def check(disk: SimulatedDisk, told: list[int]) -> None:
+    def check(disk: SimulatedDisk, oracle: list[int]) -> None:
         snapshot = SnapshotFile.open("/data/snap", fs=disk)
         assert snapshot.read(0, 10_000) == chunks[snapshot.index - 1]
-        assert not told or snapshot.index == 2
+        assert not oracle or snapshot.index == 2
         snapshot.close()
 
     return prepare, replace, list, check
 
 
 SCENARIOS: dict[str, Scenario] = {
-    "a new log": log_scenario(8, nothing, append_one),
-    "append one": log_scenario(64, some, append_one),
-    "append one to a closed log": log_scenario(64, some, append_one, closed=True),
-    "append large ones": log_scenario(64, some, append_large_ones),
-    "append 1000": log_scenario(2048, some, append_many),
-    "append across files": log_scenario(8, some, append_across_files),
-    "append while syncing": log_scenario(64, some, append_while_syncing),
-    "truncate within a file": log_scenario(64, some, truncate_within_a_file),
-    "truncate in tables of sectors": log_scenario(512, append_many, truncate_within_a_file),
-    "truncate across files": log_scenario(8, over_files, truncate_across_files, closed=True),
-    "truncate what is not synced": log_scenario(8, some, truncate_what_is_not_synced),
-    "start files early": log_scenario(8, some, start_files_early, data_size_max=1000),
-    **{f"open a log half truncated {at}": log_scenario(8, over_files, append_one, cut_after=at) for at in (5, 15, 25)},
-    **{f"open a torn log {seed}": log_scenario(512, tear, append_one, torn=seed) for seed in range(6)},
-    "append where offsets were lost": log_scenario(512, tear, append_large_ones, torn=OFFSETS),
-    "append after being killed": log_scenario(512, tear, append_one, torn=KILLED),
+    "new log": log_scenario(8, write_nothing, append_one),
+    "append one": log_scenario(64, write_some, append_one),
+    "append one to a closed log": log_scenario(64, write_some, append_one, closed=True),
+    "append large entries": log_scenario(64, write_some, append_large),
+    "append 1000": log_scenario(2048, write_some, append_many),
+    "append across files": log_scenario(8, write_some, append_across_files),
+    "append while syncing": log_scenario(64, write_some, append_while_syncing),
+    "truncate within a file": log_scenario(64, write_some, truncate_within_file),
+    "truncate a multi-sector table": log_scenario(512, append_many, truncate_within_file),
+    "truncate across files": log_scenario(8, write_three_files, truncate_across_files, closed=True),
+    "truncate unsynced entries": log_scenario(8, write_some, truncate_unsynced),
+    "early rollover": log_scenario(8, write_some, roll_over_early, data_size_max=1000),
+    **{
+        f"open a half-truncated log {at}": log_scenario(8, write_three_files, append_one, cut_after=at)
+        for at in (5, 15, 25)
+    },
+    **{f"open a torn log {seed}": log_scenario(512, write_unsynced, append_one, torn=seed) for seed in range(6)},
+    "append where offsets were lost": log_scenario(512, write_unsynced, append_large, torn=OFFSETS),
+    "append after being killed": log_scenario(512, write_unsynced, append_one, torn=KILLED),
     "state update": state_scenario(10_000),
     "state rotation": state_scenario(400),
     "last applied": applied_scenario(),
@@ -392,11 +394,11 @@ SCENARIOS: dict[str, Scenario] = {
     "install over a conflict": install_scenario(12, 3),
     "install a compaction": install_scenario(12, 1),
     "finish an installation": finish_scenario(),
-    "mend a closed log": repair_scenario(closed=True),
-    "mend a log": repair_scenario(closed=False),
+    "repair a closed log": repair_scenario(closed=True),
+    "repair a log": repair_scenario(closed=False),
     "configuration change": change_scenario(),
-    # There are too many possible disks for this one, so it runs last and uses up the remaining share.
-    "append 30": log_scenario(64, some, append_some),
+    # This one has too many states to enumerate, so it runs last and uses the remaining quota.
+    "append 30": log_scenario(64, write_some, append_some),
 }
 
 
@@ -405,20 +407,20 @@ counts: dict[str, int] = {}
 
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_every_crash(name: str, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_recovers_from_every_crash(name: str, seed: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
     scenario = SCENARIOS[name]
-    # Scenarios with few states leave their share to the later ones.
-    wanted = (STATES - sum(counts.values())) // max(len(SCENARIOS) - len(counts), 1)
+    # Scenarios with few states leave their quota to the later ones.
+    quota = (STATES - sum(counts.values())) // max(len(SCENARIOS) - len(counts), 1)
     states = 0
-    for disk, told in Crashes(scenario, max(wanted, 100), seed):
-        scenario[3](disk, told)
+    for disk, oracle in Crashes(scenario, max(quota, 100), seed):
+        scenario[3](disk, oracle)
         states += 1
     counts[name] = states
     print(f"{name}: {states} states, seed {seed}")
 
 
-def test_there_were_enough() -> None:
+def test_enough_states_were_covered() -> None:
     if len(counts) == len(SCENARIOS):
         print(f"{sum(counts.values())} states")
         assert sum(counts.values()) >= 0.9 * STATES

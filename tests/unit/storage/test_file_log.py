@@ -1,4 +1,4 @@
-"""FileLog: the layout of its files, the order of writes and syncs, changing to the next file, and failures."""
+"""FileLog: file layout, write and sync ordering, rollover, and failures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from support.file_systems import ProbeFileSystem
 from support.local_cluster import wait_for
-from support.logs import batch_of, entries, make_entry, read_all
+from support.logs import batch_of, entries, make_entry, open_log, ranges, read_all
 from zmqraft.errors import ConfigurationError, StorageError, StorageFailedError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, SnapshotFile
@@ -20,31 +20,23 @@ from zmqraft.storage.fs.rotation import remove_tree
 from zmqraft.storage.log.opening import log_capacity
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
-FOLDER = "/data/log/00000/00/00"
+DIRECTORY = "/data/log/00000/00/00"
 
 
 def batch(first: int, last: int, term: int = 1, data: bytes = b"data") -> EntryBatch:
     return batch_of(*entries(first, last, term, data))
 
 
-def open_log(disk: SimulatedDisk | ProbeFileSystem, **options: int) -> FileLog:
-    return FileLog.open("/data/log", "/data/snap", fs=disk, **{"capacity": 8, **options})
-
-
 def file(index: int) -> str:
-    return f"{FOLDER}/{index:014x}.rlog"
+    return f"{DIRECTORY}/{index:014x}.rlog"
 
 
 #: Every file is created under this name. The probe keeps using the name under which a file was opened.
 NEW = "/data/log.new"
 
 
-def ranges(log: FileLog) -> list[tuple[int, int]]:
-    return [(first, last) for _, first, last in log.index_files()]
-
-
 @pytest.mark.parametrize("count", [3, 7])
-def test_a_log_that_is_deleted_takes_no_more(count: int) -> None:
+def test_deleted_log_rejects_writes(count: int) -> None:
     """The log must notice this even if the next entry begins a new file, whose directories would be created again."""
     disk = SimulatedDisk()
     log = open_log(disk)
@@ -64,14 +56,14 @@ def test_a_log_that_is_deleted_takes_no_more(count: int) -> None:
 # --- layout ----------------------------------------------------------------------------------------------------------
 
 
-def test_files_end_at_multiples_of_the_capacity() -> None:
+def test_files_align_to_capacity() -> None:
     log = open_log(SimulatedDisk())
     log.append(batch(1, 30))
     assert log.index_files() == [(file(1), 1, 7), (file(8), 8, 15), (file(16), 16, 23), (file(24), 24, 30)]
 
 
 @pytest.mark.parametrize("first", [1, 7, 8, 9, 15, 16])
-def test_a_log_that_starts_late_keeps_its_capacity(first: int) -> None:
+def test_unaligned_log_keeps_capacity(first: int) -> None:
     disk = SimulatedDisk()
     disk.mkdir("/data")
     SnapshotFile.create("/data/snap", first - 1, 1, fs=disk).close()
@@ -88,7 +80,7 @@ def test_a_log_that_starts_late_keeps_its_capacity(first: int) -> None:
         log.close()
 
 
-def test_an_existing_log_keeps_the_capacity_of_its_first_file() -> None:
+def test_existing_log_keeps_capacity() -> None:
     disk = SimulatedDisk()
     log = open_log(disk, capacity=4)
     log.append(batch(1, 5))
@@ -101,12 +93,12 @@ def test_an_existing_log_keeps_the_capacity_of_its_first_file() -> None:
 
 
 @pytest.mark.parametrize(
-    ("first_index", "first_file", "wanted", "capacity"),
+    ("first_index", "first_file", "configured", "capacity"),
     [
         (1, 7, 16384, 8),
         (1, 16383, 8, 16384),
         (51, 5, 16384, 8),
-        # If the first file starts late, its size says little. Then the setting counts, if the file fits it.
+        # The size of an unaligned first file is ambiguous, so the configured capacity wins if it is consistent.
         (16382, 2, 16384, 16384),
         (16382, 2, 1024, 1024),
         (16382, 2, 65536, 2),
@@ -116,17 +108,17 @@ def test_an_existing_log_keeps_the_capacity_of_its_first_file() -> None:
         (1, 2**24 - 1, 16384, 2**23),
     ],
 )
-def test_the_capacity_of_an_existing_log(first_index: int, first_file: int, wanted: int, capacity: int) -> None:
-    assert log_capacity(first_index, first_file, wanted) == capacity
+def test_infers_log_capacity(first_index: int, first_file: int, configured: int, capacity: int) -> None:
+    assert log_capacity(first_index, first_file, configured) == capacity
 
 
 @pytest.mark.parametrize("capacity", [0, 3, 6, 2**24, -8])
-def test_a_capacity_that_is_no_power_of_two(capacity: int) -> None:
+def test_rejects_invalid_capacity(capacity: int) -> None:
     with pytest.raises(ConfigurationError, match=f"power of two up to 16777215, not {capacity}"):
         open_log(SimulatedDisk(), capacity=capacity)
 
 
-def test_a_file_whose_data_would_pass_the_limit_is_followed_early() -> None:
+def test_rolls_over_at_data_size_limit() -> None:
     disk = SimulatedDisk()
     log = open_log(disk, data_size_max=100, capacity=64)
     # Each entry has 24 bytes, so four of them stay below 100 bytes.
@@ -143,13 +135,13 @@ def test_a_file_whose_data_would_pass_the_limit_is_followed_early() -> None:
     assert [entry.index for entry in read_all(log)] == list(range(1, 9))
 
 
-def test_a_read_ends_with_its_file() -> None:
+def test_read_stops_at_file_boundary() -> None:
     log = open_log(SimulatedDisk(), tail_cache_size_max=0)
     log.append(batch(1, 30))
     assert [log.read(first, 30, 10_000).last_index for first in (1, 7, 8, 24)] == [7, 7, 15, 30]
 
 
-def test_few_files_are_open_at_once() -> None:
+def test_limits_open_files() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, open_files_max=4)
     log.append(batch(1, 200))
@@ -170,22 +162,22 @@ def test_few_files_are_open_at_once() -> None:
 # --- the order of writes and syncs -----------------------------------------------------------------------------------
 
 
-def test_a_new_log_syncs_every_level() -> None:
+def test_new_log_syncs_every_directory() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     open_log(disk)
     created = disk.calls()
-    for path in ("/data", "/data/log", "/data/log/00000", "/data/log/00000/00", FOLDER):
+    for path in ("/data", "/data/log", "/data/log/00000", "/data/log/00000/00", DIRECTORY):
         assert created.index(("mkdir", path)) + 1 == created.index(
             ("sync_directory", str(Path(path).parent)), created.index(("mkdir", path))
         )
     assert created.index(("fdatasync", NEW)) < created.index(("rename", NEW))
     renamed = created.index(("rename", NEW))
-    assert created[renamed : renamed + 3] == [("rename", NEW), ("sync_directory", FOLDER), ("allocate", NEW)]
+    assert created[renamed : renamed + 3] == [("rename", NEW), ("sync_directory", DIRECTORY), ("allocate", NEW)]
     # Zeros are written ahead, so that later syncs need not update the file's metadata.
     assert set(created[renamed + 3 :]) == {("pwrite", NEW), ("fdatasync", NEW)}
 
 
-def test_an_append_writes_data_checksums_and_offsets_and_syncs_once() -> None:
+def test_append_write_order() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     del disk.events[:]
@@ -211,7 +203,7 @@ def marks(disk: ProbeFileSystem) -> list[list[int]]:
     return [[byte & 3 for byte in checksums[::4]] for checksums in writes[1::3]]
 
 
-def test_the_first_entry_behind_a_sync_is_marked() -> None:
+def test_marks_first_entry_of_sync_group() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     del disk.events[:]
@@ -231,7 +223,7 @@ def test_the_first_entry_behind_a_sync_is_marked() -> None:
     assert marks(disk) == [[1, 0], [2, 0]]
 
 
-def test_what_is_allocated_ahead_is_given_back() -> None:
+def test_close_releases_preallocated_space() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, allocation_size=4096)
     log.append(batch(1, 9))
@@ -245,7 +237,7 @@ def test_what_is_allocated_ahead_is_given_back() -> None:
     assert disk.size(disk.open(file(8))) == header + 8 + 2 * 24
 
 
-def test_room_is_made_ahead_where_the_rest_of_the_file_needs_it() -> None:
+def test_prepare_extends_allocation() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, allocation_size=400, capacity=64)
     assert not log.needs_preparation
@@ -260,11 +252,11 @@ def test_room_is_made_ahead_where_the_rest_of_the_file_needs_it() -> None:
     log.close()
 
 
-def test_room_that_another_thread_has_got_only_in_part_is_given_back_by_the_one_that_writes() -> None:
+def test_writer_releases_partial_background_allocation() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, allocation_size=400, capacity=64)
     log.append(batch(1, 2))
-    disk.error = lambda: OSError(errno.ENOSPC, "no room")
+    disk.error = lambda: OSError(errno.ENOSPC, "no space")
     disk.fail_call = "allocate"
     assert log.needs_preparation
     log.prepare()
@@ -282,9 +274,9 @@ def test_room_that_another_thread_has_got_only_in_part_is_given_back_by_the_one_
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EOPNOTSUPP])
-def test_without_room_ahead_files_grow(code: int) -> None:
+def test_files_grow_without_preallocation(code: int) -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    disk.error = lambda: OSError(code, "no room")
+    disk.error = lambda: OSError(code, "no space")
     disk.fail_call = "allocate"
     log = open_log(disk)
     assert disk.calls()[-1] == ("truncate", NEW)
@@ -301,7 +293,7 @@ def test_without_room_ahead_files_grow(code: int) -> None:
     log.close()
 
 
-def test_a_file_is_durable_before_the_next_one_gets_an_entry() -> None:
+def test_file_is_durable_before_rollover() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     del disk.events[:]
@@ -310,7 +302,7 @@ def test_a_file_is_durable_before_the_next_one_gets_an_entry() -> None:
     assert disk.calls() == [
         *[("pwrite", NEW)] * 3,
         ("fdatasync", NEW),
-        # The record of the file says now that it is closed.
+        # The record now marks the file as closed.
         ("truncate", NEW),
         ("pwrite", NEW),
         ("fdatasync", NEW),
@@ -318,7 +310,7 @@ def test_a_file_is_durable_before_the_next_one_gets_an_entry() -> None:
         ("pwrite", NEW),
         ("fdatasync", NEW),
         ("rename", NEW),
-        ("sync_directory", FOLDER),
+        ("sync_directory", DIRECTORY),
         ("allocate", NEW),
         *[("pwrite", NEW)] * 3,
         ("fdatasync", NEW),
@@ -331,7 +323,7 @@ def truncated(path: str) -> list[tuple[str, str]]:
     return [write, sync, write, sync, write, ("truncate", path), write, sync]
 
 
-def test_a_truncation_goes_from_the_end_and_is_synced() -> None:
+def test_truncation_write_order() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     log.append(batch(1, 20))
@@ -345,26 +337,19 @@ def test_a_truncation_goes_from_the_end_and_is_synced() -> None:
         *truncated(file(8)),
         *truncated(file(1)),
         ("unlink", file(16)),
-        ("sync_directory", FOLDER),
+        ("sync_directory", DIRECTORY),
         ("unlink", file(8)),
-        ("sync_directory", FOLDER),
+        ("sync_directory", DIRECTORY),
     ]
     assert ranges(log) == [(1, 5)]
+    log.append(batch(6, 7))
+    log.truncate_after(5)
+    assert log.begin_sync() is None
     log.append(batch(6, 10, 2))
     assert read_all(log) == entries(1, 5) + entries(6, 10, 2)
 
 
-def test_a_truncation_leaves_nothing_to_sync() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
-    log.append(batch(1, 20))
-    log.truncate_after(18)
-    before = len(disk.events)
-    log.sync()
-    assert len(disk.events) == before
-
-
-def test_the_newest_file_stays_open_until_it_is_synced() -> None:
+def test_newest_file_stays_open() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, open_files_max=2)
     log.append(batch(1, 60))
@@ -379,7 +364,7 @@ def test_the_newest_file_stays_open_until_it_is_synced() -> None:
     assert disk.calls()[-1] == ("fdatasync", file(16))
 
 
-def test_truncating_everything_keeps_an_empty_first_file() -> None:
+def test_full_truncation_keeps_empty_first_file() -> None:
     disk = SimulatedDisk()
     log = open_log(disk)
     log.append(batch(1, 20))
@@ -391,7 +376,7 @@ def test_truncating_everything_keeps_an_empty_first_file() -> None:
     assert read_all(log) == entries(1, 9, 3)
 
 
-def test_the_folders_of_high_indexes() -> None:
+def test_directories_of_high_indexes() -> None:
     disk = SimulatedDisk()
     disk.mkdir("/data")
     SnapshotFile.create("/data/snap", 0x1ABCDEE, 1, fs=disk).close()
@@ -416,7 +401,7 @@ def workload(log: FileLog) -> None:
     log.sync()
 
 
-def test_any_failed_call_is_final() -> None:
+def test_io_error_is_permanent() -> None:
     number = 0
     while True:
         disk = ProbeFileSystem(SimulatedDisk())
@@ -435,7 +420,7 @@ def test_any_failed_call_is_final() -> None:
         ):
             with pytest.raises(StorageFailedError, match="an earlier write to the log"):
                 write()
-        # The failed call is not repeated, and no other call follows.
+        # The failed call is not retried, and no other call follows.
         assert (disk.failed, len(disk.events)) == (1, after)
         log.close()
         assert not disk.open_paths
@@ -448,7 +433,7 @@ def test_any_failed_call_is_final() -> None:
     assert number > 40
 
 
-def test_an_interrupt_within_a_write_is_final_too() -> None:
+def test_interrupt_during_write_is_permanent() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     disk.fail_at = len(disk.events) + 1
@@ -460,7 +445,7 @@ def test_an_interrupt_within_a_write_is_final_too() -> None:
         log.sync()
 
 
-def test_a_closed_log() -> None:
+def test_closed_log_rejects_io() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     log.append(batch(1, 3))
@@ -474,7 +459,7 @@ def test_a_closed_log() -> None:
 
 
 @pytest.mark.parametrize("where", ["log", "snap", "both"])
-def test_paths_that_cannot_be_used(tmp_path: Path, where: str) -> None:
+def test_unusable_paths(tmp_path: Path, where: str) -> None:
     (tmp_path / "file").write_text("x")
     below = tmp_path / "file" / "x"
     log_path = below if where in ("log", "both") else tmp_path / "log"
@@ -484,7 +469,7 @@ def test_paths_that_cannot_be_used(tmp_path: Path, where: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_no_permission(tmp_path: Path) -> None:
+def test_permission_denied() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     disk.fail_at = 0
     disk.error = lambda: PermissionError(errno.EACCES, "Permission denied", "/data")
@@ -493,13 +478,13 @@ def test_no_permission(tmp_path: Path) -> None:
     assert not disk.open_paths
 
 
-# --- the next file, made ahead ----------------------------------------------------------------------------------------
+# --- the spare file ---------------------------------------------------------------------------------------------------
 
 
 SPARE = "/data/log.next"
 
 
-def test_a_file_made_ahead_is_used() -> None:
+def test_rollover_uses_spare_file() -> None:
     probe = ProbeFileSystem(SimulatedDisk())
     log = open_log(probe)
     log.append(batch(1, 3))
@@ -526,8 +511,8 @@ def test_a_file_made_ahead_is_used() -> None:
 
 
 @pytest.mark.parametrize("name", ["append", "truncate", "close"])
-def test_nothing_waits_until_the_next_file_is_filled(name: str) -> None:
-    """On a slow disk, that can take longer than an election timeout."""
+def test_zero_filling_does_not_block_writer(name: str) -> None:
+    """On a slow disk, zero-filling can take longer than an election timeout."""
     change = {
         "append": lambda: log.append(batch(8, 8)),
         "truncate": lambda: log.truncate_after(6),
@@ -540,7 +525,7 @@ def test_nothing_waits_until_the_next_file_is_filled(name: str) -> None:
             super().pwrite(handle, data, offset)
             if self.open_paths[handle] == SPARE and not any(data) and waiting.ident is None:
                 waiting.start()
-                wait_for(lambda: log._awaits_files, "another thread that needs the files")
+                wait_for(lambda: log._files_contended, "another thread that needs the files")
 
     disk = Disk(SimulatedDisk())
     log = open_log(disk, allocation_size=4 << 20)
@@ -551,7 +536,7 @@ def test_nothing_waits_until_the_next_file_is_filled(name: str) -> None:
     log.close()
 
 
-def test_after_a_truncation_another_file_is_made_ahead() -> None:
+def test_truncation_replaces_spare_file() -> None:
     disk = SimulatedDisk()
     log = open_log(disk)
     log.append(batch(1, 14))
@@ -569,7 +554,7 @@ def test_after_a_truncation_another_file_is_made_ahead() -> None:
     log.close()
 
 
-def test_closing_removes_a_file_made_ahead_and_what_a_crash_leaves_is_written_anew() -> None:
+def test_spare_file_is_removed_on_close_and_recreated_after_crash() -> None:
     disk = SimulatedDisk()
     log = open_log(disk)
     log.append(batch(1, 6))
@@ -588,7 +573,7 @@ def test_closing_removes_a_file_made_ahead_and_what_a_crash_leaves_is_written_an
     log.close()
 
 
-def test_a_file_that_cannot_be_made_ahead_is_the_end_of_the_log() -> None:
+def test_failed_preallocation_stops_log() -> None:
     probe = ProbeFileSystem(SimulatedDisk())
     log = open_log(probe)
     log.append(batch(1, 6))
@@ -602,7 +587,7 @@ def test_a_file_that_cannot_be_made_ahead_is_the_end_of_the_log() -> None:
     log.prepare()
 
 
-def test_files_are_made_ahead_in_another_thread(tmp_path: Path) -> None:
+def test_concurrent_prepare(tmp_path: Path) -> None:
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
     stop = threading.Event()
     failures: list[BaseException] = []

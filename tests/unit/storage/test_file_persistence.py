@@ -1,4 +1,4 @@
-"""State files: writing, reading damaged ones, ownership, and the rules for votes."""
+"""State files: writing, torn and corrupt records, ownership, and failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 JOINT = {"old": PEERS, "new": [*PEERS, ("3", "tcp://127.0.0.1:8247")]}
 REQUEST_ID = bytes.fromhex("65956dd526f27e10dc00000d")
 #: The hash is the start of the SHA-256 of b"secret".
-MARKS = {"peerId": "1", "clusterHash": "2bb80d537b1da3e3"}
+IDENTITY = {"peerId": "1", "clusterHash": "2bb80d537b1da3e3"}
 
 
 def open_state(path: Path, **options: Any) -> RaftPersistence:
@@ -53,10 +53,10 @@ def values(state: PersistenceBase) -> tuple[Any, ...]:
     return state.current_term, state.voted_for, state.peers, state.peers_update_request, state.peers_index
 
 
-# --- what is written -------------------------------------------------------------------------------------------------
+# --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def test_records_hold_what_changed(tmp_path: Path) -> None:
+def test_records_hold_only_changes(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     state.update_vote(1, None)
     state.update_vote(1, None)
@@ -68,7 +68,7 @@ def test_records_hold_what_changed(tmp_path: Path) -> None:
     state.close()
     content = (tmp_path / "raft.pers").read_bytes()
     assert records(content) == [
-        {**MARKS, "currentTerm": 1},
+        {**IDENTITY, "currentTerm": 1},
         {"currentTerm": 2, "votedFor": "1"},
         {"currentTerm": 2**31 - 1},
         {"currentTerm": 2**31, "votedFor": None},
@@ -79,7 +79,7 @@ def test_records_hold_what_changed(tmp_path: Path) -> None:
     assert b"\xabcurrentTerm\xcb\x41\xe0\0\0\0\0\0\0" in content
 
 
-def test_an_update_is_one_write_and_one_sync() -> None:
+def test_update_is_one_write_and_one_sync() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     state = RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"", fs=disk)
     assert disk.calls() == [
@@ -96,7 +96,7 @@ def test_an_update_is_one_write_and_one_sync() -> None:
     assert disk.calls() == [("pwrite", "/data/raft.pers"), ("fdatasync", "/data/raft.pers")]
 
 
-def test_a_full_file_is_replaced() -> None:
+def test_rotates_full_file() -> None:
     inner = SimulatedDisk()
     disk = ProbeFileSystem(inner)
 
@@ -123,7 +123,7 @@ def test_a_full_file_is_replaced() -> None:
     assert inner.content(f"/data/{kept}") == old
     assert records(inner.content("/data/raft.pers")) == [
         {
-            **MARKS,
+            **IDENTITY,
             "currentTerm": 2**33,
             "votedFor": "a candidate with a name of some length",
             "peers": [],
@@ -141,7 +141,7 @@ def test_a_full_file_is_replaced() -> None:
     assert not disk.open_paths
 
 
-def test_a_new_file_on_request() -> None:
+def test_explicit_rotation() -> None:
     disk = SimulatedDisk()
     state = StatePersistence.open("/data/state.pers", fs=disk)
     for index in range(10):
@@ -154,7 +154,7 @@ def test_a_new_file_on_request() -> None:
         state.rotate()
 
 
-def test_the_newest_old_files_are_kept() -> None:
+def test_keeps_newest_rotated_files() -> None:
     disk = SimulatedDisk()
     state = StatePersistence.open("/data/state.pers", size_max=1, fs=disk)
     for index in range(1, 100):
@@ -172,7 +172,7 @@ def test_the_newest_old_files_are_kept() -> None:
     assert last_values == list(range(99 - ROTATED_FILES_MAX, 99))
 
 
-def test_values_that_are_not_stored(tmp_path: Path) -> None:
+def test_rejects_invalid_values(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     for term, voted_for in ((2**53, None), (1, ""), (1, 5), (True, None), (1.5, None), (1, "a\0b")):
         with pytest.raises(ValueError, match="is not"):
@@ -185,7 +185,7 @@ def test_values_that_are_not_stored(tmp_path: Path) -> None:
     assert (tmp_path / "raft.pers").read_bytes() == b""
 
 
-def test_an_update_that_need_not_be_durable() -> None:
+def test_non_durable_update() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     state = StatePersistence.open("/data/state.pers", fs=disk)
     del disk.events[:]
@@ -206,10 +206,10 @@ def test_an_update_that_need_not_be_durable() -> None:
     assert found.last_applied == 2**40
 
 
-# --- what is read ----------------------------------------------------------------------------------------------------
+# --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def test_floats_and_unknown_keys(tmp_path: Path) -> None:
+def test_accepts_floats_and_unknown_keys(tmp_path: Path) -> None:
     write(
         tmp_path,
         {"currentTerm": 7.0, "votedFor": "2", "crc": 5, "other": [None]},
@@ -221,14 +221,14 @@ def test_floats_and_unknown_keys(tmp_path: Path) -> None:
     state.update_vote(2**52 + 2, "2")
     state.close()
     (record,) = records((tmp_path / "raft.pers").read_bytes())
-    assert set(record) == {*MARKS, "currentTerm", "votedFor", "peersUpdateRequest", "peersIndex"}
+    assert set(record) == {*IDENTITY, "currentTerm", "votedFor", "peersUpdateRequest", "peersIndex"}
 
 
 FIRST = {"currentTerm": 5, "votedFor": "1"}
 LAST = {"currentTerm": float(2**33 + 1), "votedFor": "2", "peersIndex": 9}
 #: If the last record ends here and zeros follow, it still looks complete, because its last value is a number. The
 #: record was never acknowledged, so it may be read or not.
-LOOKS_WHOLE = {44}
+LOOKS_COMPLETE = {44}
 
 
 def on_disk(content: bytes) -> SimulatedDisk:
@@ -244,15 +244,15 @@ def open_on(disk: SimulatedDisk) -> RaftPersistence:
 
 
 @pytest.mark.parametrize("zeros", [0, 8, 100])
-def test_a_last_record_that_was_cut_off(zeros: int, caplog: pytest.LogCaptureFixture) -> None:
-    """After the cut there is either nothing, or zeros that a crash has left."""
+def test_ignores_truncated_last_record(zeros: int, caplog: pytest.LogCaptureFixture) -> None:
+    """The partial record is followed by either EOF or zeros."""
     last = msgpack.packb(LAST)
     for size in range(1, len(last)):
         content = msgpack.packb(FIRST) + last[:size] + bytes(zeros and len(last) - size + zeros)
         disk = on_disk(content)
         caplog.clear()
         state = open_on(disk)
-        if not (zeros and size in LOOKS_WHOLE):
+        if not (zeros and size in LOOKS_COMPLETE):
             assert values(state) == (5, "1", None, None, None)
         assert "ignoring the bytes" in caplog.text
         assert disk.content("/raft.pers") == content
@@ -267,7 +267,7 @@ def test_a_last_record_that_was_cut_off(zeros: int, caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize("zeros", [1, 7, 8, 4096])
-def test_zeros_behind_the_last_record(zeros: int) -> None:
+def test_ignores_trailing_zeros(zeros: int) -> None:
     disk = on_disk(msgpack.packb(FIRST) + bytes(zeros))
     state = open_on(disk)
     assert values(state)[:2] == (5, "1")
@@ -277,7 +277,7 @@ def test_zeros_behind_the_last_record(zeros: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage", "part"),
+    ("garbage", "part"),
     [
         (b"\xc1", "not MessagePack"),
         (b"\x05", "not a map but 5"),
@@ -293,15 +293,15 @@ def test_zeros_behind_the_last_record(zeros: int) -> None:
         (msgpack.packb({"currentTerm": 2**53}), "currentTerm: 9007199254740992 is not an integer"),
         (msgpack.packb({"currentTerm": None}), "currentTerm: None is not an integer"),
         (msgpack.packb({"currentTerm": True}), "currentTerm: True is not an integer"),
-        (msgpack.packb({"currentTerm": 4}), "currentTerm goes back from 5 to 4"),
+        (msgpack.packb({"currentTerm": 4}), "currentTerm decreases from 5 to 4"),
         (msgpack.packb({"votedFor": 1}), "votedFor: 1 is not an id"),
         (msgpack.packb({"peers": [["1"]]}), "peers: ['1'] is not a peer"),
         (msgpack.packb({"peers": None}), "peers: None is not a list"),
         (msgpack.packb({"peersUpdateRequest": "x"}), "peersUpdateRequest: not a request id"),
     ],
 )
-def test_a_damaged_record_stops(damage: bytes, part: str) -> None:
-    content = msgpack.packb(FIRST) + damage + msgpack.packb({"currentTerm": 9})
+def test_rejects_corrupt_record(garbage: bytes, part: str) -> None:
+    content = msgpack.packb(FIRST) + garbage + msgpack.packb({"currentTerm": 9})
     disk = on_disk(content)
     offset = len(msgpack.packb(FIRST))
     with pytest.raises(CorruptionError) as caught:
@@ -314,7 +314,7 @@ def test_a_damaged_record_stops(damage: bytes, part: str) -> None:
     assert disk.content("/raft.pers") == content
 
 
-def test_a_damaged_length_that_hides_later_records_stops() -> None:
+def test_rejects_corrupt_length() -> None:
     later = [msgpack.packb({"currentTerm": term}) for term in (6, 7, 8)]
     disk = on_disk(msgpack.packb(FIRST) + b"\xde\0\x10" + later[0][1:] + later[1][1:] + later[2][1:])
     with pytest.raises(CorruptionError, match=r"the record at offset 25 has a damaged length"):
@@ -337,7 +337,7 @@ def last_record(content: bytes) -> int:
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_a_lost_sector_of_the_last_record(lost: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_ignores_last_record_with_lost_sector(lost: int, caplog: pytest.LogCaptureFixture) -> None:
     disk = on_disk(b"")
     content = bytearray(long_state(disk))
     start = last_record(content)
@@ -352,7 +352,7 @@ def test_a_lost_sector_of_the_last_record(lost: int, caplog: pytest.LogCaptureFi
     state.close()
 
 
-def test_a_lost_sector_before_the_last_record_stops() -> None:
+def test_rejects_lost_sector_before_last_record() -> None:
     disk = on_disk(b"")
     long_state(disk)
     state = open_on(disk)
@@ -364,7 +364,7 @@ def test_a_lost_sector_before_the_last_record_stops() -> None:
         open_on(on_disk(bytes(content)))
 
 
-def test_a_file_far_too_large() -> None:
+def test_rejects_oversized_file() -> None:
     disk = SimulatedDisk()
     handle = disk.open("/raft.pers", write=True, create=True)
     disk.pwrite(handle, b"x", 65 * 1024 * 1024)
@@ -372,10 +372,10 @@ def test_a_file_far_too_large() -> None:
         RaftPersistence.open("/raft.pers", peer_id="1", cluster=b"", fs=disk)
 
 
-# --- whose file it is ------------------------------------------------------------------------------------------------
+# --- ownership --------------------------------------------------------------------------------------------------------
 
 
-def test_data_of_another_cluster_or_peer(tmp_path: Path) -> None:
+def test_rejects_other_cluster_or_peer(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     state.update_vote(1, "1")
     state.close()
@@ -388,14 +388,14 @@ def test_data_of_another_cluster_or_peer(tmp_path: Path) -> None:
     state.close()
 
 
-def test_data_of_zmq_raft_is_marked_with_the_next_record(tmp_path: Path) -> None:
+def test_adds_identity_to_zmq_raft_file(tmp_path: Path) -> None:
     write(tmp_path, {"currentTerm": 5})
     open_state(tmp_path, peer_id="someone", cluster=b"any").close()
     state = open_state(tmp_path)
     state.update_vote(6, None)
     state.update_vote(7, None)
     state.close()
-    assert records((tmp_path / "raft.pers").read_bytes())[1:] == [{**MARKS, "currentTerm": 6}, {"currentTerm": 7}]
+    assert records((tmp_path / "raft.pers").read_bytes())[1:] == [{**IDENTITY, "currentTerm": 6}, {"currentTerm": 7}]
 
 
 # --- failures --------------------------------------------------------------------------------------------------------
@@ -404,7 +404,7 @@ def test_data_of_zmq_raft_is_marked_with_the_next_record(tmp_path: Path) -> None
 @pytest.mark.parametrize("size_max", [1, 1000])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("number", range(6))
-def test_any_failed_call_is_final(number: int, code: int, size_max: int) -> None:
+def test_io_error_is_permanent(number: int, code: int, size_max: int) -> None:
     disk = ProbeFileSystem(SimulatedDisk())
 
     def open_() -> RaftPersistence:
@@ -412,28 +412,28 @@ def test_any_failed_call_is_final(number: int, code: int, size_max: int) -> None
 
     state = open_()
     disk.fail_at = len(disk.events) + number
-    disk.error = lambda: OSError(code, "the disk says no")
-    with pytest.raises(StorageFailedError, match=r"raft\.pers: cannot store .*: the disk says no"):  # noqa: PT012
+    disk.error = lambda: OSError(code, "injected failure")
+    with pytest.raises(StorageFailedError, match=r"raft\.pers: cannot store .*: injected failure"):  # noqa: PT012
         for term in range(1, 9):
             state.update_vote(term, "1")
-    held = state.current_term
+    last_term = state.current_term
     assert state.failure is not None
     after = len(disk.events)
     with pytest.raises(StorageFailedError, match="an earlier write to the state file"):
         state.update_vote(20, "2")
     with pytest.raises(StorageFailedError, match="an earlier write to the state file"):
         state.update_peers(PEERS, None, None)
-    assert state.current_term == held
+    assert state.current_term == last_term
     assert len(disk.events) == after
     state.close()
     assert not disk.open_paths
     disk.fail_at = None
     state = open_()
-    assert state.current_term in (held, held + 1)
+    assert state.current_term in (last_term, last_term + 1)
     state.close()
 
 
-def test_a_closed_state_file(tmp_path: Path) -> None:
+def test_closed_file_rejects_updates(tmp_path: Path) -> None:
     state = open_state(tmp_path)
     state.update_vote(1, "1")
     state.close()
@@ -443,7 +443,7 @@ def test_a_closed_state_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["below a file", "a directory"])
-def test_paths_that_cannot_be_used(tmp_path: Path, where: str) -> None:
+def test_unusable_paths(tmp_path: Path, where: str) -> None:
     if where == "a directory":
         path = tmp_path / "raft.pers"
         path.mkdir()

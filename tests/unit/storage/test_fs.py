@@ -1,4 +1,4 @@
-"""The real file system and the lock on a data directory. No other storage code may touch files."""
+"""The OS file system, free space, and the data directory lock."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ ALLOWED = {
 }  # fmt: skip
 
 
-def test_only_fs_touches_files() -> None:
-    modules = sorted(Path(zmqraft.storage.__path__[0]).glob("*.py"))
+def test_only_file_system_module_does_io() -> None:
+    modules = sorted(Path(zmqraft.storage.__path__[0]).rglob("*.py"))
     assert len(modules) > 10
     for path in modules:
-        if path.name == "fs.py":
+        if path.name == "file_system.py":
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
@@ -80,7 +80,7 @@ def test_reads_and_writes(tmp_path: Path) -> None:
     FS.close(handle)
 
 
-def test_short_reads_and_writes_are_gone_on_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_reads_and_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pread, pwrite = os.pread, os.pwrite
     monkeypatch.setattr(os, "pread", lambda handle, size, offset: pread(handle, min(size, 3), offset))
     monkeypatch.setattr(os, "pwrite", lambda handle, data, offset: pwrite(handle, memoryview(data)[:2], offset))
@@ -95,40 +95,40 @@ def test_short_reads_and_writes_are_gone_on_with(tmp_path: Path, monkeypatch: py
 
 
 def test_directories(tmp_path: Path) -> None:
-    folder = str(tmp_path / "folder")
-    assert FS.kind(folder) is None
-    FS.mkdir(folder)
-    FS.sync_directory(folder)
-    assert FS.kind(folder) == "directory"
+    directory = str(tmp_path / "directory")
+    assert FS.kind(directory) is None
+    FS.mkdir(directory)
+    FS.sync_directory(directory)
+    assert FS.kind(directory) == "directory"
     for name in ("b", "a"):
-        FS.close(FS.open(f"{folder}/{name}", write=True, create=True))
-    assert FS.kind(f"{folder}/a") == "file"
+        FS.close(FS.open(f"{directory}/{name}", write=True, create=True))
+    assert FS.kind(f"{directory}/a") == "file"
     assert FS.kind("/dev/null") == "other"
-    FS.link(f"{folder}/a", f"{folder}/c")
-    FS.rename(f"{folder}/a", f"{folder}/b")
-    assert FS.listdir(folder) == ["b", "c"]
-    FS.unlink(f"{folder}/c")
-    assert FS.listdir(folder) == ["b"]
+    FS.link(f"{directory}/a", f"{directory}/c")
+    FS.rename(f"{directory}/a", f"{directory}/b")
+    assert FS.listdir(directory) == ["b", "c"]
+    FS.unlink(f"{directory}/c")
+    assert FS.listdir(directory) == ["b"]
     with pytest.raises(NotADirectoryError):
-        FS.kind(f"{folder}/b/x")
+        FS.kind(f"{directory}/b/x")
     with pytest.raises(NotADirectoryError):
-        FS.sync_directory(f"{folder}/b")
+        FS.sync_directory(f"{directory}/b")
     assert FS.host_name()
     assert FS.now_seconds() > 1_700_000_000
 
 
-def test_there_must_be_more_room_again_than_there_was_too_little() -> None:
+def test_free_space_threshold_has_hysteresis() -> None:
     disk = SimulatedDisk()
     space = DiskSpace(disk, "/data")
-    answers = []
+    results = []
     for free_kib in (65_536, 65_535, 80_896, 81_920, 65_536):
         disk.free_size = free_kib << 10
-        answers.append(space.shortage())
-    assert [answer is None for answer in answers] == [True, False, False, True, True]
-    assert answers[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to take updates"
+        results.append(space.shortage())
+    assert [result is None for result in results] == [True, False, False, True, True]
+    assert results[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to take updates"
 
 
-def test_which_errors_say_that_a_disk_is_full() -> None:
+def test_is_disk_full() -> None:
     full, broken, wrapped = OSError(errno.ENOSPC, "full"), OSError(errno.EIO, "broken"), StorageError("cannot append")
     wrapped.__cause__ = full
     assert [is_disk_full(error) for error in (full, wrapped, broken, None)] == [True, True, False, False]
@@ -137,7 +137,7 @@ def test_which_errors_say_that_a_disk_is_full() -> None:
 # --- the lock ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_forked_process_does_not_keep_the_lock(tmp_path: Path) -> None:
+def test_forked_child_releases_lock(tmp_path: Path) -> None:
     lock = lock_directory(tmp_path)
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
@@ -163,8 +163,8 @@ def is_free(directory: Path) -> bool:
     return True
 
 
-def test_the_log_of_a_running_peer_cannot_be_opened(tmp_path: Path) -> None:
-    """Opening it would destroy entries, because a log that is being written looks damaged."""
+def test_cannot_open_log_of_running_peer(tmp_path: Path) -> None:
+    """Opening it would destroy entries, because a log that is being written looks torn."""
     code = f"from zmqraft.server import FileLog; FileLog.open({str(tmp_path / 'log')!r}, {str(tmp_path / 'snap')!r})"
     with lock_directory(tmp_path):
         FileLog.open(tmp_path / "log", tmp_path / "snap").close()
@@ -172,7 +172,7 @@ def test_the_log_of_a_running_peer_cannot_be_opened(tmp_path: Path) -> None:
     assert run_python(code, tmp_path).returncode == 0
 
 
-def test_a_directory_is_locked_once(tmp_path: Path) -> None:
+def test_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "new" / "data"
     lock = lock_directory(path)
     with pytest.raises(ConfigurationError, match=rf"data directory {path} is in use by another process"):
@@ -183,7 +183,7 @@ def test_a_directory_is_locked_once(tmp_path: Path) -> None:
         pass
 
 
-def test_another_process_is_kept_out_until_the_first_ends(tmp_path: Path) -> None:
+def test_lock_is_released_when_process_dies(tmp_path: Path) -> None:
     code = (
         "import sys; from zmqraft.storage import lock_directory; lock = lock_directory(sys.argv[1]);"
         "print('locked', flush=True); sys.stdin.read()"
@@ -195,7 +195,7 @@ def test_another_process_is_kept_out_until_the_first_ends(tmp_path: Path) -> Non
     lock_directory(tmp_path).close()
 
 
-def test_a_directory_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     for path in (tmp_path / "file", tmp_path / "file" / "data"):
         with pytest.raises(ConfigurationError, match=rf"cannot use the data directory {path}: ") as caught:
@@ -208,14 +208,14 @@ def test_a_directory_that_cannot_be_used(tmp_path: Path) -> None:
         lock_directory("/data", fs=disk)
 
 
-def test_two_peers_make_the_directory_above_theirs_at_once(tmp_path: Path) -> None:
+def test_concurrent_creation_of_parent_directory(tmp_path: Path) -> None:
     """Both peers find the directory missing, and one creates it first. This happened to peers that started together."""
 
-    class LateFileSystem(OsFileSystem):
+    class RacingFileSystem(OsFileSystem):
         def mkdir(self, path: str) -> None:
             if path == str(tmp_path / "data"):
                 os.mkdir(path)
             super().mkdir(path)
 
-    lock_directory(tmp_path / "data" / "1", fs=LateFileSystem()).close()
+    lock_directory(tmp_path / "data" / "1", fs=RacingFileSystem()).close()
     assert (tmp_path / "data" / "1").is_dir()

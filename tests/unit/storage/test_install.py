@@ -1,4 +1,4 @@
-"""Installing a leader's snapshot on disk, with failed calls and crashes."""
+"""Installing a leader's snapshot on disk, including I/O errors and crashes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, make_entry, read_all, request_id_at
+from support.logs import batch_of, fill, make_entry, open_log, read_all, request_id_at
 from zmqraft.api import SnapshotBase, SnapshotContext
 from zmqraft.errors import RemoteProtocolError, StorageError, StorageFailedError
 from zmqraft.storage import FileLog, SnapshotFile, SnapshotWriter
@@ -17,15 +17,6 @@ from zmqraft.testing.simulator.disk import SimulatedDisk
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 CONTEXT = SnapshotContext(PEERS, 7, request_id_at(1_700_000_000, 1) + (9).to_bytes(8, "little"), 1_600_000_000)
-
-
-def open_files(disk: SimulatedDisk | ProbeFileSystem) -> FileLog:
-    return FileLog.open("/data/log", "/data/snap", fs=disk, capacity=8)
-
-
-def fill(log: FileLog, count: int, term: int = 1) -> None:
-    log.append(batch_of(*(make_entry(log.last_index + number, term) for number in range(1, count + 1))))
-    log.sync()
 
 
 def receive(log: FileLog, index: int, term: int = 2, data: bytes = b"state") -> SnapshotBase:
@@ -38,18 +29,13 @@ def names(disk: SimulatedDisk | ProbeFileSystem) -> list[str]:
     return [name for name in disk.listdir("/data") if not name.startswith("snap-")]
 
 
-def test_the_log_and_the_snapshot_before_are_kept_with_the_date() -> None:
+def test_archives_replaced_log_and_snapshot() -> None:
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     before = log.snapshot
     log.install(receive(log, 30))
-    assert disk.listdir("/data") == [
-        "log",
-        "log-2023-11-14-221320-0000",
-        "snap",
-        "snap-2023-11-14-221320-0000",
-    ]
+    assert disk.listdir("/data") == ["log", "log-2023-11-14-221320-0000", "snap", "snap-2023-11-14-221320-0000"]
     assert log.index_files() == [("/data/log/00000/00/00/0000000000001f.rlog", 31, 30)]
     assert before.read(0, 9) == b""
     kept = FileLog.open("/data/log-2023-11-14-221320-0000", "/data/snap-2023-11-14-221320-0000", fs=disk)
@@ -59,9 +45,9 @@ def test_the_log_and_the_snapshot_before_are_kept_with_the_date() -> None:
     log.close()
 
 
-def test_of_the_logs_before_the_newest_are_kept() -> None:
+def test_keeps_newest_archived_logs() -> None:
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     for index in range(30, 80, 10):
         fill(log, 20, index)
         disk.wall_seconds += 1
@@ -75,9 +61,9 @@ def test_of_the_logs_before_the_newest_are_kept() -> None:
     log.close()
 
 
-def test_no_file_of_the_log_before_stays_open() -> None:
+def test_closes_files_of_replaced_log() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 60)
     log.prepare()
     read_all(log)
@@ -90,13 +76,10 @@ def test_no_file_of_the_log_before_stays_open() -> None:
 
 
 @pytest.mark.parametrize("number", range(40))
-def test_any_failed_call_of_an_install(number: int) -> None:
-    """A failure before the snapshot is complete does not affect the log.
-
-    After a later one, the log accepts nothing more.
-    """
+def test_io_error_at_each_install_step(number: int) -> None:
+    """A failure before the snapshot is complete leaves the log usable. A later one stops all writes."""
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     before = read_all(log)
     disk.fail_at = len(disk.events) + number
@@ -118,7 +101,7 @@ def test_any_failed_call_of_an_install(number: int) -> None:
         assert number > 15
     log.close()
     disk.fail_at = None
-    log = open_files(disk)
+    log = open_log(disk)
     if log.snapshot.index == 0:
         assert read_all(log) == before
     else:
@@ -127,9 +110,9 @@ def test_any_failed_call_of_an_install(number: int) -> None:
     log.close()
 
 
-def test_a_full_disk_while_receiving_leaves_the_log_and_nothing_else() -> None:
+def test_full_disk_while_receiving_keeps_log_usable() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     receiver = log.begin_receive(30, 2, 100, CONTEXT)
     disk.fail_call = "pwrite"
@@ -145,16 +128,16 @@ def test_a_full_disk_while_receiving_leaves_the_log_and_nothing_else() -> None:
     log.close()
 
 
-def test_what_is_left_of_a_received_one_goes_when_the_log_is_opened() -> None:
+def test_open_removes_partial_snapshots() -> None:
     disk = SimulatedDisk()
-    log = open_files(disk)
+    log = open_log(disk)
     fill(log, 20)
     receive(log, 30).close()
     log.begin_receive(31, 2, 9, CONTEXT).write(b"some")
-    SnapshotWriter("/data/snap", 40, 2, fs=disk).write(b"some of one that was to mend a damaged log")
+    SnapshotWriter("/data/snap", 40, 2, fs=disk).write(b"partial snapshot from a repair")
     disk.sync_directory("/data")
     disk = disk.crash()
-    log = open_files(disk)
+    log = open_log(disk)
     assert (names(disk), log.snapshot.index, log.last_index) == (["log", "snap"], 0, 20)
     log.begin_receive(31, 2, 9, CONTEXT).write(b"some")
     log.close()
@@ -163,9 +146,9 @@ def test_what_is_left_of_a_received_one_goes_when_the_log_is_opened() -> None:
         log.begin_receive(31, 2, 9, CONTEXT)
 
 
-def test_the_data_is_synced_in_pieces() -> None:
+def test_received_data_is_synced_incrementally() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
-    log = open_files(disk)
+    log = open_log(disk)
     data = Random(1).randbytes(3 << 20)
     receiver = log.begin_receive(30, 2, len(data), CONTEXT)
     for at in range(0, len(data), 1 << 16):
@@ -179,16 +162,16 @@ def test_the_data_is_synced_in_pieces() -> None:
     log.close()
 
 
-# --- the context of another peer --------------------------------------------------------------------------------------
+# --- the context on the wire ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("context", [CONTEXT, SnapshotContext(), SnapshotContext.unknown(5), SnapshotContext(PEERS)])
-def test_a_context_over_the_network(context: SnapshotContext) -> None:
+def test_context_round_trip(context: SnapshotContext) -> None:
     assert parse_context(encode_context(context)) == context
     assert parse_context(b"NEWS\3\0\0\0abc\0" + encode_context(context)) == context
 
 
-def test_a_bad_context_over_the_network() -> None:
+def test_malformed_context() -> None:
     """A truncated or changed context is either another valid context or a RemoteProtocolError."""
     data = encode_context(CONTEXT)
     random = Random(1)

@@ -38,7 +38,7 @@ class TestMemoryLog(LogContract):
 
 
 class _FileLogs(LogContract):
-    """Logs in files. Opening a log again closes the previous one."""
+    """File-based logs. Reopening a log closes the previous instance."""
 
     fs: FileSystem
     directory: str
@@ -74,7 +74,7 @@ class TestSmallFileLog(_FileLogs):
 
 
 class TestFileLogAfterPowerCuts(TestSmallFileLog):
-    """Power fails before a log is opened again."""
+    """Simulates a power failure before each reopening."""
 
     def open_log(self, name: str, snapshot: tuple[int, int, bytes] = (0, 0, b"")) -> LogBase:
         if name in self.logs:
@@ -111,7 +111,7 @@ class TestMemoryPersistence(PersistenceContract):
 
 
 class TestRaftPersistence(PersistenceContract):
-    """Power fails before a state file is opened again."""
+    """Simulates a power failure before each reopening."""
 
     @pytest.fixture(autouse=True)
     def _disk(self) -> None:
@@ -122,11 +122,11 @@ class TestRaftPersistence(PersistenceContract):
         return RaftPersistence.open(f"/{name}/raft.pers", peer_id="1", cluster=b"secret", size_max=300, fs=self.disk)
 
 
-# --- what the contracts do not say --------------------------------------------------------------------------------
+# --- behavior beyond the contracts ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", ["memory", "files"])
-def test_nothing_is_written_after_a_failure(kind: str) -> None:
+def test_no_writes_after_failure(kind: str) -> None:
     log = MemoryLog() if kind == "memory" else FileLog.open("/log", "/snap", fs=SimulatedDisk())
     log.append(batch_of(make_entry(1)))
     cause = OSError(5, "Input/output error")
@@ -140,7 +140,7 @@ def test_nothing_is_written_after_a_failure(kind: str) -> None:
     assert log.last_index == 1
 
 
-def test_memory_log_loses_what_was_not_synced() -> None:
+def test_memory_log_loses_unsynced_entries() -> None:
     log = MemoryLog()
     log.append(batch_of(make_entry(1), make_entry(2), make_entry(3)))
     log.sync()
@@ -156,7 +156,7 @@ def test_memory_log_loses_what_was_not_synced() -> None:
     assert read_all(found.crash()) == [make_entry(1), make_entry(2, 2)]
 
 
-def test_too_many_request_ids_shrink_the_window_also_after_opening_anew() -> None:
+def test_request_id_limit_survives_restart() -> None:
     disk = SimulatedDisk()
     logs: list[LogBase] = [
         FileLog.open("/data/log", "/data/snap", fs=disk, request_id_cache_max=5),

@@ -1,4 +1,4 @@
-"""Opening damaged and incomplete logs: what is repaired, what prevents the start, and the error message."""
+"""Opening corrupt and incomplete logs: what is repaired, what prevents startup, and the error messages."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, entries, make_entry, read_all
 from support.zmq_raft_files import (
     TABLE,
-    check,
+    assert_corrupt,
+    assert_opens,
     file,
+    make_log,
     make_plain_log,
     open_log,
     patch,
-    refuse,
     without_checksums,
     without_segment,
 )
 from zmqraft.errors import CorruptionError
-from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, SnapshotFile
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
@@ -36,7 +36,7 @@ def set_slot(path: Path, position: int, value: int) -> None:
     patch(path, TABLE + 4 * position, value.to_bytes(4, "little"))
 
 
-# --- the newest file, half made --------------------------------------------------------------------------------------
+# --- an incomplete newest file ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("last", [0, 7])
@@ -51,22 +51,14 @@ def test_removes_newest_file_with_truncated_header(tmp_path: Path, last: int, ca
         content[TABLE:28] = bytes(len(content[TABLE:28]))
         file(path, last + 1).write_bytes(content)
         caplog.clear()
-        check(path, entries(1, last))
+        assert_opens(path, entries(1, last))
         assert "unfinished index file" in caplog.text
 
 
 @pytest.mark.parametrize("zeros", [(0, 512), (512, 1024), (0, 1024), (4000, 5000)])
-def test_a_newest_file_with_zeros_for_a_part_of_its_header(tmp_path: Path, zeros: tuple[int, int]) -> None:
+def test_removes_newest_file_with_lost_header_sectors(tmp_path: Path, zeros: tuple[int, int]) -> None:
     """A crash can lose some sectors of the header, even if later ones were written."""
-    log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=1024)
-    log.append(EntryBatch.from_entries(entries(1, 1023)))
-    log.sync()
-    log.close()
-    path = file(tmp_path, 1024)
-    log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=1024)
-    log.append(batch_of(make_entry(1024)))
-    log.truncate_after(1023)
-    log.close()
+    make_log(tmp_path, entries(1, 1023), capacity=1024)
     without_checksums(tmp_path)
     whole = file(tmp_path, 1).read_bytes()
     header = whole[: whole.index(b"ITMZ") + 8]
@@ -74,71 +66,64 @@ def test_a_newest_file_with_zeros_for_a_part_of_its_header(tmp_path: Path, zeros
     new[4:8] = (16 + 4096).to_bytes(4, "little")
     new += bytes(4096) + header[header.index(b"META") :]
     new[zeros[0] : zeros[1]] = bytes(zeros[1] - zeros[0])
-    path.write_bytes(new)
-    log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=1024)
-    assert log.last_index == 1023
-    log.append(batch_of(make_entry(1024)))
-    log.sync()
-    log.close()
-    log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=1024)
-    assert log.last_index == 1024
-    log.close()
+    file(tmp_path, 1024).write_bytes(new)
+    assert_opens(tmp_path, entries(1, 1023), 1024)
 
 
 @pytest.mark.parametrize(("last", "size"), [(10, 8), (10, 28), (8, TABLE + 4 * 8)])
-def test_zeros_for_a_header_before_entries_are_no_half_made_file(tmp_path: Path, last: int, size: int) -> None:
+def test_rejects_zeroed_header_before_entries(tmp_path: Path, last: int, size: int) -> None:
     make_plain_log(tmp_path, last)
     patch(file(tmp_path, 8), 0, bytes(size))
-    refuse(tmp_path, str(file(tmp_path, 8)), "the header breaks off at offset 0")
+    assert_corrupt(tmp_path, str(file(tmp_path, 8)), "the header breaks off at offset 0")
 
 
 @pytest.mark.parametrize("size", [28, 60])
-def test_a_newest_file_cut_off_in_its_header_whose_table_has_entries(tmp_path: Path, size: int) -> None:
+def test_rejects_truncated_header_with_entries_in_table(tmp_path: Path, size: int) -> None:
     make_plain_log(tmp_path, 10)
     path = file(tmp_path, 8)
     path.write_bytes(path.read_bytes()[:size])
-    refuse(tmp_path, str(path))
+    assert_corrupt(tmp_path, str(path))
 
 
-def test_an_older_file_without_a_complete_header(tmp_path: Path) -> None:
+def test_rejects_older_file_with_incomplete_header(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 10)
     file(tmp_path, 1).write_bytes(b"")
-    refuse(tmp_path, str(file(tmp_path, 1)), "the header breaks off at offset 0 of 0 bytes")
+    assert_corrupt(tmp_path, str(file(tmp_path, 1)), "the header breaks off at offset 0 of 0 bytes")
 
 
 # --- the tail --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("last", "missing"), [(3, 1), (7, 2), (12, 3)])
-def test_entries_that_lie_wholly_beyond_the_end(
-    tmp_path: Path, last: int, missing: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_trims_entries_beyond_eof(tmp_path: Path, last: int, missing: int, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path, last)
     newest = file(tmp_path, 1 if last < 8 else 8)
     content = newest.read_bytes()
     newest.write_bytes(content[: -24 * missing])
-    check(tmp_path, entries(1, last - missing))
+    assert_opens(tmp_path, entries(1, last - missing))
     assert f"removing entries {last - missing + 1} to {last}, which were not written completely" in caplog.text
 
 
 @pytest.mark.parametrize("cut", [1, 12, 23])
-def test_only_the_last_entry_is_cut(tmp_path: Path, cut: int) -> None:
+def test_rejects_ambiguous_partial_last_entry(tmp_path: Path, cut: int) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     content = path.read_bytes()
     path.write_bytes(content[:-cut])
-    refuse(tmp_path, str(path), f"the file ends at {len(content) - cut}, within its last entry 12", "stored at 40")
+    assert_corrupt(
+        tmp_path, str(path), f"the file ends at {len(content) - cut}, within its last entry 12", "stored at 40"
+    )
 
 
 @pytest.mark.parametrize("cut", [25, 36, 47])
-def test_more_than_the_last_entry_is_cut(tmp_path: Path, cut: int) -> None:
+def test_trims_multiple_partial_entries(tmp_path: Path, cut: int) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     path.write_bytes(path.read_bytes()[:-cut])
-    check(tmp_path, entries(1, 10))
+    assert_opens(tmp_path, entries(1, 10))
 
 
-def test_a_damaged_last_offset_removes_no_entry(tmp_path: Path) -> None:
+def test_corrupt_last_offset_removes_no_entry(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     for bit in range(0, 32, 3):
@@ -146,19 +131,19 @@ def test_a_damaged_last_offset_removes_no_entry(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "log", copy / "log")
         shutil.copy(tmp_path / "snap", copy / "snap")
         set_slot(file(copy, 8), 4, slot(path, 4) ^ 1 << bit)
-        refuse(copy, str(file(copy, 8)))
+        assert_corrupt(copy, str(file(copy, 8)))
 
 
-def test_a_first_free_offset_that_is_damaged_adds_no_entry(tmp_path: Path) -> None:
+def test_corrupt_free_offset_adds_no_entry(tmp_path: Path) -> None:
     make_plain_log(tmp_path / "whole", 12)
     for bit in range(0, 32, 3):
         path = tmp_path / str(bit)
         shutil.copytree(tmp_path / "whole", path)
         set_slot(file(path, 8), 5, 1 << bit)
         if 1 << bit <= 5 * 24:
-            refuse(path, "is not above the one before it")
+            assert_corrupt(path, "is not above the one before it")
         else:
-            check(path, entries(1, 12))
+            assert_opens(path, entries(1, 12))
 
 
 @pytest.mark.parametrize("zeroed", [1, 3, 5])
@@ -166,27 +151,27 @@ def test_removes_all_zero_tail_entries(tmp_path: Path, zeroed: int, caplog: pyte
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     patch(path, len(path.read_bytes()) - 24 * zeroed, bytes(24 * zeroed))
-    check(tmp_path, entries(1, 12 - zeroed))
+    assert_opens(tmp_path, entries(1, 12 - zeroed))
     assert f"removing entries {12 - zeroed + 1} to 12" in caplog.text
 
 
-def test_zeros_before_good_entries_stop(tmp_path: Path) -> None:
+def test_rejects_zeros_before_valid_entries(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     offset = len(path.read_bytes()) - 48
     patch(path, offset, bytes(24))
-    refuse(tmp_path, f"entry 11 at offset {offset} has term 0, below term 1")
+    assert_corrupt(tmp_path, f"entry 11 at offset {offset} has term 0, below term 1")
 
 
-def test_an_older_file_that_is_short_stops(tmp_path: Path) -> None:
+def test_rejects_short_older_file(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 1)
     size = len(path.read_bytes())
     path.write_bytes(path.read_bytes()[:-24])
-    refuse(tmp_path, str(path), f"should end at {size}, but the file ends at {size - 24}")
+    assert_corrupt(tmp_path, str(path), f"should end at {size}, but the file ends at {size - 24}")
 
 
-def test_leftovers_of_a_truncation_are_zeroed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_clears_leftover_offsets(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     set_slot(path, 2, 0)
@@ -194,85 +179,82 @@ def test_leftovers_of_a_truncation_are_zeroed(tmp_path: Path, caplog: pytest.Log
     log.close()
     assert "zeroing 2 offsets after entry 9" in caplog.text
     assert [slot(path, position) for position in range(2, 8)] == [0] * 6
-    check(tmp_path, entries(1, 9))
+    assert_opens(tmp_path, entries(1, 9))
 
 
-def test_a_truncation_that_emptied_files_without_removing_them(tmp_path: Path) -> None:
+def test_removes_files_emptied_by_truncation(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 30)
     for first in (16, 24):
         set_slot(file(tmp_path, first), 0, 0)
     set_slot(file(tmp_path, 8), 3, 0)
-    check(tmp_path, entries(1, 10))
+    assert_opens(tmp_path, entries(1, 10))
 
 
-def test_an_empty_file_that_follows_is_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_keeps_empty_next_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path, 9)
     for position in (1, 0):
         set_slot(file(tmp_path, 8), position, 0)
     with caplog.at_level(logging.WARNING):
-        check(tmp_path, entries(1, 7))
+        assert_opens(tmp_path, entries(1, 7))
     assert not caplog.text
 
 
-# --- what stops ------------------------------------------------------------------------------------------------------
+# --- fatal corruption -------------------------------------------------------------------------------------------------
 
 
-def test_offsets_that_do_not_rise(tmp_path: Path) -> None:
+def test_rejects_unordered_offsets(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     set_slot(path, 2, slot(path, 1))
-    refuse(tmp_path, str(path), "offset 48 of entry 10, stored at 32, is not above the one before it, 48")
+    assert_corrupt(tmp_path, str(path), "offset 48 of entry 10, stored at 32, is not above the one before it, 48")
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_rejects_missing_file(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 30)
     file(tmp_path, 16).unlink()
-    refuse(tmp_path, str(file(tmp_path, 24)), "begins with entry 24", "ends with entry 15")
+    assert_corrupt(tmp_path, str(file(tmp_path, 24)), "begins with entry 24", "ends with entry 15")
 
 
-def test_a_missing_first_file(tmp_path: Path) -> None:
+def test_rejects_missing_first_file(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 30)
     file(tmp_path, 1).unlink()
-    refuse(tmp_path, str(file(tmp_path, 8)), "entries 1 to 7 are missing")
+    assert_corrupt(tmp_path, str(file(tmp_path, 8)), "entries 1 to 7 are missing")
 
 
-def test_an_older_file_that_ends_early(tmp_path: Path) -> None:
+def test_rejects_gap_after_older_file(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 30)
     set_slot(file(tmp_path, 8), 5, 0)
-    refuse(tmp_path, str(file(tmp_path, 16)), "begins with entry 16", "ends with entry 12")
+    assert_corrupt(tmp_path, str(file(tmp_path, 16)), "begins with entry 16", "ends with entry 12")
 
 
-def test_a_file_under_a_wrong_name(tmp_path: Path) -> None:
+def test_rejects_misnamed_file(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     file(tmp_path, 8).rename(file(tmp_path, 9))
-    refuse(tmp_path, str(file(tmp_path, 9)), "first index 8 at offset 16 contradicts the file name, 9")
+    assert_corrupt(tmp_path, str(file(tmp_path, 9)), "first index 8 at offset 16 contradicts the file name, 9")
 
 
-def test_a_file_in_a_wrong_folder(tmp_path: Path) -> None:
+def test_rejects_file_in_wrong_directory(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     (tmp_path / "log/00000/00/01").mkdir()
     file(tmp_path, 8).rename(tmp_path / "log/00000/00/01/00000000000008.rlog")
-    refuse(tmp_path, "log/00000/00/01/00000000000008.rlog", "does not belong in this folder")
+    assert_corrupt(tmp_path, "log/00000/00/01/00000000000008.rlog", "does not belong in this directory")
 
 
-def test_a_term_that_goes_back(tmp_path: Path) -> None:
-    log = open_log(tmp_path)
-    log.append(EntryBatch.from_entries(entries(1, 12, term=5)))
-    log.sync()
-    log.close()
+def test_rejects_decreasing_term(tmp_path: Path) -> None:
+    make_log(tmp_path, entries(1, 12, term=5))
     without_checksums(tmp_path)
     path = file(tmp_path, 8)
     patch(path, path.read_bytes().index(b"ITMZ") + 8 + 24 + 13, b"\3")
     offset = path.read_bytes().index(b"ITMZ") + 8 + 24
-    refuse(tmp_path, str(path), f"entry 9 at offset {offset} has term 3, below term 5")
+    assert_corrupt(tmp_path, str(path), f"entry 9 at offset {offset} has term 3, below term 5")
 
 
-def test_an_unknown_entry_type(tmp_path: Path) -> None:
+def test_rejects_unknown_entry_type(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     offset = path.read_bytes().index(b"ITMZ") + 8 + 24
     patch(path, offset + 12, b"\7")
-    refuse(tmp_path, str(path), f"entry 9 at offset {offset}: ")
+    assert_corrupt(tmp_path, str(path), f"entry 9 at offset {offset}: ")
 
 
 @pytest.mark.parametrize(
@@ -285,26 +267,26 @@ def test_an_unknown_entry_type(tmp_path: Path) -> None:
         (16, b"\0", "first index 0 at offset 16"),
     ],
 )
-def test_a_damaged_head(tmp_path: Path, offset: int, data: bytes, part: str) -> None:
+def test_rejects_corrupt_header(tmp_path: Path, offset: int, data: bytes, part: str) -> None:
     make_plain_log(tmp_path, 12)
     patch(file(tmp_path, 8), offset, data)
     with pytest.raises(CorruptionError, match=r"00000000000008\.rlog"):
         open_log(tmp_path)
     if part != "segment":
-        refuse(tmp_path, part)
+        assert_corrupt(tmp_path, part)
 
 
 # --- the snapshot ----------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_snapshot_of_a_whole_log_is_made_anew(tmp_path: Path) -> None:
+def test_recreates_missing_empty_snapshot(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     (tmp_path / "snap").unlink()
-    check(tmp_path, entries(1, 12))
+    assert_opens(tmp_path, entries(1, 12))
     assert (tmp_path / "snap").exists()
 
 
-def test_a_snapshot_within_the_log_moves_the_first_index(tmp_path: Path) -> None:
+def test_snapshot_advances_first_index(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 30)
     SnapshotFile.create(tmp_path / "snap", 10, 1, [b"state"]).close()
     log = open_log(tmp_path)
@@ -339,7 +321,7 @@ def test_completes_interrupted_snapshot_install(
     log.close()
 
 
-def test_the_name_of_a_replaced_log_is_durable_before_a_new_one_is_begun() -> None:
+def test_archiving_is_durable_before_new_log() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     FileLog.open("/data/log", "/data/snap", fs=disk).close()
     SnapshotFile.create("/data/snap", 10, 1, fs=disk).close()
@@ -350,30 +332,24 @@ def test_the_name_of_a_replaced_log_is_durable_before_a_new_one_is_begun() -> No
     assert calls[renamed + 1 : renamed + 3] == [("sync_directory", "/data"), ("mkdir", "/data/log")]
 
 
-def test_a_log_that_begins_above_its_snapshot(tmp_path: Path) -> None:
+def test_rejects_gap_after_snapshot(tmp_path: Path) -> None:
     SnapshotFile.create(tmp_path / "snap", 20, 1).close()
-    log = open_log(tmp_path)
-    log.append(batch_of(make_entry(21)))
-    log.sync()
-    log.close()
+    make_log(tmp_path, entries(21, 21))
     SnapshotFile.create(tmp_path / "snap", 10, 1).close()
-    refuse(tmp_path, "entries 11 to 20 are missing")
+    assert_corrupt(tmp_path, "entries 11 to 20 are missing")
 
 
-def test_an_entry_below_the_term_of_its_snapshot(tmp_path: Path) -> None:
+def test_rejects_term_below_snapshot(tmp_path: Path) -> None:
     SnapshotFile.create(tmp_path / "snap", 20, 1).close()
-    log = open_log(tmp_path)
-    log.append(batch_of(make_entry(21)))
-    log.sync()
-    log.close()
+    make_log(tmp_path, entries(21, 21))
     SnapshotFile.create(tmp_path / "snap", 20, 3).close()
-    refuse(tmp_path, "entry 21 has term 1, below term 3")
+    assert_corrupt(tmp_path, "entry 21 has term 1, below term 3")
 
 
 # --- request ids -----------------------------------------------------------------------------------------------------
 
 
-def test_opening_a_log_forgets_the_ids_that_appending_has_forgotten(tmp_path: Path) -> None:
+def test_open_expires_same_ids_as_append(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 50)
     for _ in range(2):
         log = FileLog.open(tmp_path / "log", tmp_path / "snap", request_id_ttl=9500)
@@ -384,22 +360,22 @@ def test_opening_a_log_forgets_the_ids_that_appending_has_forgotten(tmp_path: Pa
         log.close()
 
 
-def test_a_snapshot_of_zmq_raft_does_not_know_its_ids(tmp_path: Path) -> None:
-    """Ids from before the snapshot are refused, because any of them could be a repetition."""
+def test_zmq_raft_snapshot_advances_expiry_watermark(tmp_path: Path) -> None:
+    """The snapshot has no request ids, so any older id could be a duplicate and is rejected."""
     SnapshotFile.create(tmp_path / "snap", 20, 1).close()
     before = open_log(tmp_path)
     assert before.requests_forgotten_until == 0
     before.close()
     content = without_segment((tmp_path / "snap").read_bytes(), b"CRCS")
     (tmp_path / "snap").write_bytes(content)
-    made_at = int(time.time())
+    created_at = int(time.time())
     for _ in range(2):
         log = open_log(tmp_path)
-        assert made_at - 60 <= log.requests_forgotten_until <= made_at + 1
+        assert created_at - 60 <= log.requests_forgotten_until <= created_at + 1
         log.close()
 
 
-def test_segments_that_are_not_known_are_passed_over(tmp_path: Path) -> None:
+def test_skips_unknown_segments(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     for first in (1, 8):
         content = file(tmp_path, first).read_bytes()
@@ -409,4 +385,4 @@ def test_segments_that_are_not_known_are_passed_over(tmp_path: Path) -> None:
     snapshot = without_segment((tmp_path / "snap").read_bytes(), b"CRCS")
     at = snapshot.index(b"DATA")
     (tmp_path / "snap").write_bytes(snapshot[:at] + b"XTRA\1\0\0\0x\0\0\0" + snapshot[at:])
-    check(tmp_path, entries(1, 12))
+    assert_opens(tmp_path, entries(1, 12))

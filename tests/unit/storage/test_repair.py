@@ -1,4 +1,4 @@
-"""Repairing damaged entries in a log, with each byte damaged in turn and with more damage."""
+"""Repairing corrupt log entries from committed copies."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from zmqraft.storage import IndexFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries, term_on_disk
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
-FOLDER = "/data/log/00000/00/00"
-PATHS = [f"{FOLDER}/{first:014x}.rlog" for first in (1, 32)]
+DIRECTORY = "/data/log/00000/00/00"
+PATHS = [f"{DIRECTORY}/{first:014x}.rlog" for first in (1, 32)]
 
 
 def make_log(*, closed: bool) -> tuple[SimulatedDisk, list[LogEntry]]:
-    """Write 50 entries in five units and two files. Without ``closed``, the last unit might count as torn."""
+    """Write 50 entries in five sync groups and two files. Unless ``closed``, the last group can look torn."""
     random = Random(5)
     disk = SimulatedDisk()
     log = open_log(disk, 32)
@@ -35,12 +35,12 @@ def make_log(*, closed: bool) -> tuple[SimulatedDisk, list[LogEntry]]:
     return disk.crash(), entries
 
 
-def test_a_damaged_block_and_other_places() -> None:
-    whole, entries = make_log(closed=True)
-    start = IndexFile.open(PATHS[0], fs=whole, writable=False).data_offset
+def test_repairs_multiple_corrupt_ranges() -> None:
+    intact, entries = make_log(closed=True)
+    start = IndexFile.open(PATHS[0], fs=intact, writable=False).data_offset
     random = Random(7)
     for _ in range(20):
-        disk = whole.crash()
+        disk = intact.crash()
         disk.put(PATHS[0], start + random.randrange(300), random.randbytes(400))
         disk.put(PATHS[0], start + 1000, b"\xff\xff\xff")
         disk.put(PATHS[1], start + 100, b"\xff\xff\xff")
@@ -50,28 +50,28 @@ def test_a_damaged_block_and_other_places() -> None:
         log.close()
         assert len(runs) == 3
         assert runs[0][1] - runs[0][0] > 3
-        again = open_log(disk.crash(), 32)
-        assert read_all(again) == entries
-        again.close()
+        reopened = open_log(disk.crash(), 32)
+        assert read_all(reopened) == entries
+        reopened.close()
 
 
 @pytest.mark.parametrize("closed", [True, False])
-@pytest.mark.parametrize("change_of", ["term", "size", "bit"])
-def test_a_log_ends_before_a_damaged_entry_that_was_never_committed(closed: bool, change_of: str) -> None:
+@pytest.mark.parametrize("difference", ["term", "size", "bit"])
+def test_truncates_at_uncommitted_corrupt_entry(closed: bool, difference: str) -> None:
     """The cluster has committed another entry at its index."""
     disk, entries = make_log(closed=closed)
     start = IndexFile.open(PATHS[0], fs=disk, writable=False).file_offset(12)
     disk.put(PATHS[0], start + 13, b"\xff")
     with pytest.raises(CorruptionError, match="entry 12 at offset") as caught:
         open_log(disk, 32)
-    damage = find_corrupt_entries(caught.value, fs=disk)
-    assert damage == (PATHS[0], 12, 12)
-    own = entries[11]
+    corrupt = find_corrupt_entries(caught.value, fs=disk)
+    assert corrupt == (PATHS[0], 12, 12)
+    local = entries[11]
     committed = {
-        "term": LogEntry(12, own.term + 1, own.type, own.request_id, own.data),
-        "size": LogEntry(12, own.term, own.type, own.request_id, own.data + b"x"),
-        "bit": LogEntry(12, own.term, own.type, own.request_id, own.data[:-1] + bytes([own.data[-1] ^ 1])),
-    }[change_of]
+        "term": LogEntry(12, local.term + 1, local.type, local.request_id, local.data),
+        "size": LogEntry(12, local.term, local.type, local.request_id, local.data + b"x"),
+        "bit": LogEntry(12, local.term, local.type, local.request_id, local.data[:-1] + bytes([local.data[-1] ^ 1])),
+    }[difference]
     assert not repair_entries(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
     log = open_log(disk.crash(), 32)
     assert read_all(log) == entries[:11]
@@ -81,7 +81,7 @@ def test_a_log_ends_before_a_damaged_entry_that_was_never_committed(closed: bool
     log.close()
 
 
-def test_an_entry_of_another_file_is_refused() -> None:
+def test_rejects_entry_of_another_file() -> None:
     disk, _ = make_log(closed=True)
     before = disk.content(PATHS[0])
     with pytest.raises(CorruptionError, match="belongs to another file"):
@@ -89,15 +89,15 @@ def test_an_entry_of_another_file_is_refused() -> None:
     assert disk.content(PATHS[0]) == before
 
 
-def test_what_is_not_of_an_entry_is_not_looked_for(tmp_path: str) -> None:
+def test_ignores_errors_not_caused_by_entries() -> None:
     disk, _ = make_log(closed=True)
     for error in (
-        CorruptionError("no place"),
+        CorruptionError("no location"),
         CorruptionError("a snapshot", path="/data/snap", index=3),
         CorruptionError("no index", path=PATHS[0]),
         CorruptionError("a good entry", path=PATHS[0], index=3),
-        CorruptionError("behind the last", path=PATHS[1], index=51),
-        CorruptionError("behind the file", path=PATHS[1], index=5100),
+        CorruptionError("after the last", path=PATHS[1], index=51),
+        CorruptionError("after the file", path=PATHS[1], index=5100),
         CorruptionError("before the file", path=PATHS[1], index=5),
     ):
         assert find_corrupt_entries(error, fs=disk) is None, error
@@ -105,8 +105,7 @@ def test_what_is_not_of_an_entry_is_not_looked_for(tmp_path: str) -> None:
     assert find_corrupt_entries(CorruptionError("the header", path=PATHS[0], index=3), fs=disk) is None
 
 
-def test_a_log_without_checksums_is_left_alone() -> None:
-    """Without checksums, the log cannot show which entries are right."""
+def test_cannot_repair_without_checksums() -> None:
     disk = SimulatedDisk()
     log = open_log(disk, 32)
     log.append(EntryBatch.from_entries([make_entry(index) for index in range(1, 4)]))
@@ -122,19 +121,19 @@ def test_a_log_without_checksums_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("closed", [True, False])
-def test_what_is_damaged_below_the_snapshot_is_passed_over(closed: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_skips_corruption_below_snapshot(closed: bool, caplog: pytest.LogCaptureFixture) -> None:
     """Entries below the snapshot matter only for their request ids.
 
     Ids that were lost must not be accepted as new ones.
     """
-    whole, entries = make_log(closed=closed)
-    log = open_log(whole, 32)
+    intact, entries = make_log(closed=closed)
+    log = open_log(intact, 32)
     snapshot = log.begin_snapshot(40, SnapshotContext(request_ids=log.packed_requests(40)))([b"state"])
     log.begin_compaction(snapshot)()
     log.compact(snapshot)
     log.close()
     for indexes in ((1,), (31,), (32,), (39,), (5, 6, 7, 20), range(1, 40), (40,)):
-        disk = whole.crash()
+        disk = intact.crash()
         disk.wall_seconds += 1000
         for index in indexes:
             path = PATHS[index >= 32]
@@ -145,7 +144,7 @@ def test_what_is_damaged_below_the_snapshot_is_passed_over(closed: bool, caplog:
         assert "below the snapshot" in caplog.text
         assert (log.first_index, read_all(log)) == (41, entries[40:])
         assert log.term_at(40) == entries[39].term
-        known = open_log(whole.crash(), 32)
+        known = open_log(intact.crash(), 32)
         for entry in entries[:40]:
             first = known.find_request(entry.request_id)
             if first is None or first not in indexes:
@@ -155,14 +154,14 @@ def test_what_is_damaged_below_the_snapshot_is_passed_over(closed: bool, caplog:
         log.close()
         known.close()
     for index in (41, 50):
-        disk = whole.crash()
+        disk = intact.crash()
         file = IndexFile.open(PATHS[1], fs=disk, writable=False)
         disk.put(PATHS[1], file.file_offset(index) + 14, b"\xff")
         with pytest.raises(CorruptionError, match=f"entry {index} at offset"):
             open_log(disk, 32)
 
 
-def test_the_term_of_an_entry_of_a_log_that_does_not_open() -> None:
+def test_term_on_disk() -> None:
     disk, entries = make_log(closed=True)
     file = IndexFile.open(PATHS[0], fs=disk, writable=False)
     disk.put(PATHS[0], file.file_offset(9) + 14, b"\xff")
@@ -174,10 +173,7 @@ def test_the_term_of_an_entry_of_a_log_that_does_not_open() -> None:
 
 @pytest.mark.parametrize("kind", [EntryType.CHECKPOINT, EntryType.STATE])
 def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
-    """The last entry was acknowledged.
-
-    It has zeros up to the end of a sector, or from there on, as after a torn write.
-    """
+    """The last entry was acknowledged, but has zeros at a sector boundary, as a torn write would."""
     probe = SimulatedDisk()
     log = open_log(probe, 32)
     log.append(EntryBatch.from_entries([make_entry(1)]))
@@ -192,20 +188,20 @@ def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
     zeros_at = 8 if kind is EntryType.CHECKPOINT else 24
     padding = -(data_offset + ENTRY_HEADER_SIZE + zeros_at) % 512
     entries = [LogEntry(1, 1, EntryType.STATE, b"request-id-1", b"x" * padding), last]
-    whole = SimulatedDisk()
-    log = open_log(whole, 32)
+    intact = SimulatedDisk()
+    log = open_log(intact, 32)
     for entry in entries:
         log.append(EntryBatch.from_entries([entry]))
         log.sync()
-    whole = whole.crash()
-    content = whole.content(PATHS[0])
-    file = IndexFile.open(PATHS[0], fs=whole, writable=False)
+    intact = intact.crash()
+    content = intact.content(PATHS[0])
+    file = IndexFile.open(PATHS[0], fs=intact, writable=False)
     assert (file.file_offset(2) + zeros_at) % 512 == 0
     slots = content.index(b"CRCS") + 28
-    places = [*range(24, 32), *range(slots, slots + 8), *range(file.file_offset(2), file.file_offset(3))]
-    for offset in places:
+    offsets = [*range(24, 32), *range(slots, slots + 8), *range(file.file_offset(2), file.file_offset(3))]
+    for offset in offsets:
         for bit in range(8):
-            disk = whole.crash()
+            disk = intact.crash()
             disk.put(PATHS[0], offset, bytes([content[offset] ^ 1 << bit]))
             log = open_repaired(disk, entries, 32)
             assert read_all(log) == entries, (offset, bit)

@@ -1,4 +1,4 @@
-"""The request-id index, compared with a search in a plain list."""
+"""The request-id index: expiry, serialization, and differential tests of the compiled module and its fallback."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from support.outcomes import outcome
 from zmqraft.protocol import EntryType, LogEntry
 
 
-class Twins:
-    """The request index of a build, and the entry batches that it accepts."""
+class Implementation:
+    """The `RequestIndex` and `EntryBatch` classes of one build."""
 
     def __init__(self, build: str) -> None:
         self.RequestIndex = build_module("request_index", build).RequestIndex
@@ -25,8 +25,8 @@ class Twins:
 
 
 @pytest.fixture
-def twins(build: str) -> Twins:
-    return Twins(build)
+def impl(build: str) -> Implementation:
+    return Implementation(build)
 
 
 TTL_S = 1000
@@ -35,10 +35,10 @@ NOW = 1_700_000_000
 
 @pytest.mark.parametrize("count_max", [None, 20])
 @pytest.mark.parametrize("seed", range(8))
-def test_id_is_indexed_or_below_expiry_watermark(twins: Twins, seed: int, count_max: int | None) -> None:
-    """The times in the ids may have any value, and entries may be truncated anywhere."""
+def test_id_is_indexed_or_below_expiry_watermark(impl: Implementation, seed: int, count_max: int | None) -> None:
+    """Holds for arbitrary timestamps and truncations."""
     random = Random(seed)
-    index = twins.RequestIndex(TTL_S * 1000, count_max)
+    index = impl.RequestIndex(TTL_S * 1000, count_max)
     added: list[tuple[bytes, int]] = []
     now, last, forgotten_until = NOW, 0, 0
     for _ in range(300):
@@ -49,7 +49,7 @@ def test_id_is_indexed_or_below_expiry_watermark(twins: Twins, seed: int, count_
                 last += 1
                 seconds = now + random.choice([0, 0, 0, 0, -3, 50, -5000, 5000, 10**8])
                 entries.append(entry(last, request_id_at(seconds, last)))
-            index.add(twins.batch_of(*entries))
+            index.add(impl.batch_of(*entries))
             added += [(each.request_id, each.index) for each in entries]
         else:
             last = random.randint(max(last - 10, 0), last)
@@ -57,22 +57,22 @@ def test_id_is_indexed_or_below_expiry_watermark(twins: Twins, seed: int, count_
             added = [(request_id, at) for request_id, at in added if at <= last]
         assert index.forgotten_until >= forgotten_until
         forgotten_until = index.forgotten_until
-        remembered = [(request_id, at) for request_id, at in added if index.find(request_id) == at]
-        gone = {request_id for request_id, _ in added} - {request_id for request_id, _ in remembered}
-        assert all(int.from_bytes(request_id[:4], "big") <= forgotten_until for request_id in gone)
-        assert len(index) == len(remembered)
-        assert index.packed(last) == _pack(remembered)
+        indexed = [(request_id, at) for request_id, at in added if index.find(request_id) == at]
+        expired = {request_id for request_id, _ in added} - {request_id for request_id, _ in indexed}
+        assert all(int.from_bytes(request_id[:4], "big") <= forgotten_until for request_id in expired)
+        assert len(index) == len(indexed)
+        assert index.packed(last) == _pack(indexed)
 
 
 def entry(index: int, request_id: bytes, entry_type: EntryType = EntryType.STATE) -> LogEntry:
     return LogEntry(index, 1, entry_type, request_id, b"x")
 
 
-def test_the_first_index_of_an_id_counts(twins: Twins) -> None:
-    index = twins.RequestIndex()
+def test_duplicate_id_keeps_first_index(impl: Implementation) -> None:
+    index = impl.RequestIndex()
     request_id = request_id_at(5, 5)
-    index.add(twins.batch_of(entry(1, request_id), entry(2, request_id)))
-    index.add(twins.batch_of(entry(3, request_id)))
+    index.add(impl.batch_of(entry(1, request_id), entry(2, request_id)))
+    index.add(impl.batch_of(entry(3, request_id)))
     assert index.find(request_id) == 1
     index.truncate_after(1)
     assert index.find(request_id) == 1
@@ -80,115 +80,115 @@ def test_the_first_index_of_an_id_counts(twins: Twins) -> None:
     assert index.find(request_id) is None
 
 
-def test_what_is_not_indexed(twins: Twins) -> None:
-    index = twins.RequestIndex()
-    index.add(twins.batch_of(entry(1, bytes(12)), entry(2, request_id_at(1, 1), EntryType.CHECKPOINT)))
+def test_skips_zero_ids_and_checkpoints(impl: Implementation) -> None:
+    index = impl.RequestIndex()
+    index.add(impl.batch_of(entry(1, bytes(12)), entry(2, request_id_at(1, 1), EntryType.CHECKPOINT)))
     assert len(index) == 0
-    index.add(twins.batch_of(entry(3, request_id_at(1, 2), EntryType.CONFIG)))
+    index.add(impl.batch_of(entry(3, request_id_at(1, 2), EntryType.CONFIG)))
     assert index.find(request_id_at(1, 2)) == 3
 
 
-def add(twins: Twins, index: Any, *seconds: int) -> None:
-    """Add an entry for each of these times, in seconds after NOW."""
+def add(impl: Implementation, index: Any, *seconds: int) -> None:
+    """Add an entry for each of these timestamps, in seconds after NOW."""
     last = int.from_bytes(index.packed(2**53)[-8:], "little")
     entries = [entry(last + number, request_id_at(NOW + each, last + number)) for number, each in enumerate(seconds, 1)]
-    index.add(twins.batch_of(*entries))
+    index.add(impl.batch_of(*entries))
 
 
-def test_ids_are_forgotten_when_sixteen_newer_ones_agree(twins: Twins) -> None:
-    index = twins.RequestIndex(TTL_S * 1000)
-    add(twins, index, *range(16))
+def test_expiry_requires_sixteen_newer_ids(impl: Implementation) -> None:
+    index = impl.RequestIndex(TTL_S * 1000)
+    add(impl, index, *range(16))
     assert (len(index), index.prune_index(16), index.forgotten_until, index.newest_seconds) == (16, 0, 0, NOW + 15)
-    # Some of these times are far off.
-    add(twins, index, *[10 * TTL_S] * 15, 16)
-    add(twins, index, *[-10 * TTL_S], *[TTL_S + 8] * 15)
+    # Some of these timestamps are outliers.
+    add(impl, index, *[10 * TTL_S] * 15, 16)
+    add(impl, index, *[-10 * TTL_S], *[TTL_S + 8] * 15)
     assert (len(index), index.forgotten_until) == (48, 0)
-    add(twins, index, *[TTL_S + 8] * 15)
+    add(impl, index, *[TTL_S + 8] * 15)
     assert (len(index), index.forgotten_until) == (63, 0)
-    add(twins, index, TTL_S + 8)
+    add(impl, index, TTL_S + 8)
     assert (index.prune_index(64), index.forgotten_until) == (8, NOW + 7)
 
 
-def test_the_time_to_live_is_rounded_up_to_seconds(twins: Twins) -> None:
-    index = twins.RequestIndex(1001)
-    add(twins, index, *[0] * 16, *[2] * 16)
+def test_ttl_rounds_up_to_seconds(impl: Implementation) -> None:
+    index = impl.RequestIndex(1001)
+    add(impl, index, *[0] * 16, *[2] * 16)
     assert (len(index), index.forgotten_until) == (32, 0)
-    add(twins, index, *[3] * 16)
+    add(impl, index, *[3] * 16)
     assert (len(index), index.forgotten_until) == (32, NOW)
 
 
-def test_too_many_ids_shrink_the_window_but_not_below_a_minute(twins: Twins) -> None:
-    index = twins.RequestIndex(TTL_S * 1000, 20)
+def test_count_limit_keeps_at_least_one_minute(impl: Implementation) -> None:
+    index = impl.RequestIndex(TTL_S * 1000, 20)
     assert (index.ttl_ms, index.count_max) == (TTL_S * 1000, 20)
-    add(twins, index, *[0] * 64, *[60] * 64)
+    add(impl, index, *[0] * 64, *[60] * 64)
     assert (len(index), index.forgotten_until) == (128, 0)
-    add(twins, index, *[61] * 16)
+    add(impl, index, *[61] * 16)
     assert (len(index), index.forgotten_until) == (80, NOW)
-    add(twins, index, *range(300, 460, 10))
+    add(impl, index, *range(300, 460, 10))
     assert (len(index), index.forgotten_until) == (20, NOW + 61)
 
 
-def test_an_id_from_far_in_the_future_holds_up_nothing(twins: Twins) -> None:
-    """Such an id is never forgotten, because then all updates would be refused until its time."""
-    index = twins.RequestIndex(TTL_S * 1000)
-    index.add(twins.batch_of(entry(1, request_id_at(NOW, 1)), entry(2, request_id_at(NOW + 10**8, 2))))
+def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
+    """Such an id never expires, because that would reject all writes until its timestamp."""
+    index = impl.RequestIndex(TTL_S * 1000)
+    index.add(impl.batch_of(entry(1, request_id_at(NOW, 1)), entry(2, request_id_at(NOW + 10**8, 2))))
     ids = [request_id_at(NOW + 10 * number, number) for number in range(3, 1009)]
-    index.add(twins.batch_of(*(entry(number, request_id) for number, request_id in enumerate(ids, 3))))
+    index.add(impl.batch_of(*(entry(number, request_id) for number, request_id in enumerate(ids, 3))))
     assert index.find(request_id_at(NOW + 10**8, 2)) == 2
     # The sixteen newest ids begin with the one of entry 993.
     assert (len(index), index.prune_index(1008), index.forgotten_until) == (117, 892, NOW + 8920)
     assert index.latest_seconds(1008) == index.newest_seconds == NOW + 10080
     assert index.latest_seconds(950) == NOW + 9500
     assert index.packed(900, NOW + 8990) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[897], 900)])
-    other = twins.RequestIndex(TTL_S * 1000)
+    other = impl.RequestIndex(TTL_S * 1000)
     other.add_packed(index.packed(1008), 1008)
     assert (len(other), other.prune_index(1008), other.latest_seconds(1008)) == (117, 1, NOW + 10080)
-    index.add(twins.batch_of(entry(1009, request_id_at(NOW + 10**8, 2))))
+    index.add(impl.batch_of(entry(1009, request_id_at(NOW + 10**8, 2))))
     assert index.find(request_id_at(NOW + 10**8, 2)) == 2
     index.truncate_after(1)
     assert (len(index), index.newest_seconds, index.prune_index(1), index.latest_seconds(1)) == (0, None, 1, 0)
 
 
-def test_without_a_time_to_live_nothing_is_forgotten(twins: Twins) -> None:
-    index = twins.RequestIndex(None, 3)
-    add(twins, index, *range(0, 10**9, 10**7))
+def test_no_expiry_without_ttl(impl: Implementation) -> None:
+    index = impl.RequestIndex(None, 3)
+    add(impl, index, *range(0, 10**9, 10**7))
     assert (len(index), index.forgotten_until) == (100, 0)
 
 
 @pytest.mark.parametrize("limit", [0, -1, True, 1.0, "3"])
-def test_bad_limits(twins: Twins, limit: Any) -> None:
+def test_rejects_invalid_limits(impl: Implementation, limit: Any) -> None:
     with pytest.raises(ValueError, match="the time to live of request ids must be 1 or more, or None"):
-        twins.RequestIndex(limit)
+        impl.RequestIndex(limit)
     with pytest.raises(ValueError, match="the number of request ids must be 1 or more, or None"):
-        twins.RequestIndex(1, limit)
+        impl.RequestIndex(1, limit)
 
 
-def test_what_is_not_a_request_id_is_not_found(twins: Twins) -> None:
-    index = twins.RequestIndex()
+def test_find_with_invalid_id(impl: Implementation) -> None:
+    index = impl.RequestIndex()
     for _ in range(2):
         assert index.find(b"") is index.find(bytes(11)) is index.find(bytes(12)) is index.find(bytes(13)) is None
         for bad in (None, 1, "0" * 12, bytearray(12)):
             with pytest.raises(TypeError):
                 index.find(bad)
-        index.add(twins.batch_of(entry(1, request_id_at(1, 1))))
+        index.add(impl.batch_of(entry(1, request_id_at(1, 1))))
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_at_most_64_bytes_for_each_id(twins: Twins, build: str) -> None:
-    """The limit holds while the index grows and while it shrinks at either end. Forgotten ids take no memory."""
-    index = twins.RequestIndex(1_000_000)
+def test_uses_at_most_64_bytes_per_id(impl: Implementation, build: str) -> None:
+    """The limit holds while the index grows and while it shrinks at either end. Expired ids take no memory."""
+    index = impl.RequestIndex(1_000_000)
     empty = 20_000
     last = 0
     while last < 200_000:
         frames = [entry(1, request_id_at(last // 1000, last + number + 1)).to_bytes() for number in range(100)]
-        index.add(twins.EntryBatch.from_frames(last + 1, frames))
+        index.add(impl.EntryBatch.from_frames(last + 1, frames))
         last += 100
         assert index.memory_size <= 64 * last + empty
     assert len(index) == last
     assert index.memory_size <= 64 * last
     for step in range(1, 90):
         later = [entry(last + number, request_id_at(1000 + step, last + number)) for number in range(1, 33)]
-        index.add(twins.batch_of(*later))
+        index.add(impl.batch_of(*later))
         index.truncate_after(last - 1000 * step)
         assert len(index) == last - 2000 * step
         assert index.memory_size <= 64 * len(index) + empty
@@ -205,10 +205,10 @@ HOSTILE: list[Any] = [
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_twins_do_the_same(build: str, seed: int) -> None:
+def test_compiled_matches_fallback(build: str, seed: int) -> None:
     random = Random(seed)
-    both = [Twins(PURE), Twins(build)]
-    indexes = [twins.RequestIndex(100_000, 500) for twins in both]
+    both = [Implementation(PURE), Implementation(build)]
+    indexes = [impl.RequestIndex(100_000, 500) for impl in both]
     last = added = 0
     now = 1000
     for operation in range(OPERATIONS):
@@ -218,7 +218,7 @@ def test_twins_do_the_same(build: str, seed: int) -> None:
         if kind < 0.45:
             frames = [_random_entry(random, now) for _ in range(random.choice((0, 1, 1, 2, 20)))]
             odd = random.random() < 0.01
-            given = [twins.EntryBatch.from_frames(last + 1, frames) for twins in both]
+            given = [impl.EntryBatch.from_frames(last + 1, frames) for impl in both]
             calls = [(index.add, (None if odd else batch,)) for index, batch in zip(indexes, given, strict=True)]
             last += len(frames)
             added += len(frames)
@@ -250,10 +250,10 @@ def test_twins_do_the_same(build: str, seed: int) -> None:
         else:
             ttl_ms = random.choice((None, 20_000, 100_000, 100_000, 10**7, random.choice(HOSTILE)))
             count_max = random.choice((None, None, 1, 2, 511, 512, 513, 3000, random.choice(HOSTILE)))
-            calls = [(twins.RequestIndex, (ttl_ms, count_max)) for twins in both]
-            made = [outcome(lambda: call(*arguments)) for call, arguments in calls]  # noqa: B023
-            if made[0][0] is not ValueError:
-                indexes = [index for _, index in made]
+            calls = [(impl.RequestIndex, (ttl_ms, count_max)) for impl in both]
+            created = [outcome(lambda: call(*arguments)) for call, arguments in calls]  # noqa: B023
+            if created[0][0] is not ValueError:
+                indexes = [index for _, index in created]
                 continue
         expected, got = (outcome(lambda: call(*arguments)) for call, arguments in calls)  # noqa: B023
         assert got == expected, f"operation {operation} of seed {seed}"
@@ -269,14 +269,14 @@ def _pack(ids: list[tuple[bytes, int]]) -> bytes:
     return b"".join(request_id + index.to_bytes(8, "little") for request_id, index in ids)
 
 
-def test_packed_and_unpacked(twins: Twins) -> None:
+def test_packed_round_trip(impl: Implementation) -> None:
     entries = [LogEntry(index, 1, EntryType.STATE, request_id_at(1000 + index, index), b"x") for index in range(1, 9)]
-    index = twins.RequestIndex()
-    index.add(twins.batch_of(*entries))
+    index = impl.RequestIndex()
+    index.add(impl.batch_of(*entries))
     records = index.packed(6)
     assert records == _pack([(entry.request_id, entry.index) for entry in entries[:6]])
     assert (index.packed(0), index.packed(100)) == (b"", records + index.packed(8)[len(records) :])
-    other = twins.RequestIndex()
+    other = impl.RequestIndex()
     other.add_packed(records, 5)
     assert [other.find(entry.request_id) for entry in entries] == [1, 2, 3, 4, 5, None, None, None]
     other.refuse_until(1001)

@@ -1,4 +1,4 @@
-"""Snapshot files: written in pieces, put in place atomically, read in chunks, and refused when damaged."""
+"""Snapshot files: streaming writes, atomic replacement, chunked reads, and corruption."""
 
 from __future__ import annotations
 
@@ -30,17 +30,14 @@ def test_write_and_read(tmp_path: Path) -> None:
         snapshot.read(0, 1)
 
 
-def test_the_order_of_calls() -> None:
+def test_write_order() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     SnapshotFile.create("/snap", 0, 0, fs=disk).close()
     del disk.events[:]
     SnapshotFile.create("/snap", 1, 1, [b"a", b"b"], fs=disk).close()
     assert disk.calls() == [
         ("create", "/snap.tmp"),
-        ("pwrite", "/snap.tmp"),
-        ("pwrite", "/snap.tmp"),
-        ("pwrite", "/snap.tmp"),
-        ("pwrite", "/snap.tmp"),
+        *[("pwrite", "/snap.tmp")] * 4,
         ("fdatasync", "/snap.tmp"),
         ("link", "/snap"),
         ("rename", "/snap.tmp"),
@@ -50,7 +47,7 @@ def test_the_order_of_calls() -> None:
     assert not disk.open_paths
 
 
-def test_the_newest_old_ones_are_kept() -> None:
+def test_keeps_newest_rotated_snapshots() -> None:
     disk = SimulatedDisk()
     for index in range(75):
         disk.wall_seconds += 0.25
@@ -65,7 +62,7 @@ def test_the_newest_old_ones_are_kept() -> None:
     assert kept == [74, *range(74 - ROTATED_FILES_MAX, 74)]
 
 
-def test_a_file_system_without_hard_links(caplog: pytest.LogCaptureFixture) -> None:
+def test_works_without_hard_links(caplog: pytest.LogCaptureFixture) -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     SnapshotFile.create("/snap", 1, 1, [b"old"], fs=disk).close()
     disk.fail_at = len(disk.events) + 5
@@ -77,7 +74,7 @@ def test_a_file_system_without_hard_links(caplog: pytest.LogCaptureFixture) -> N
     assert "/snap: cannot keep the old file: Operation not permitted" in caplog.text
 
 
-def test_giving_up_leaves_the_old_one(tmp_path: Path) -> None:
+def test_abort_keeps_old_snapshot(tmp_path: Path) -> None:
     path = tmp_path / "snap"
     SnapshotFile.create(path, 1, 1, [b"old"]).close()
     with pytest.raises(RuntimeError), SnapshotWriter(path, 2, 1) as writer:  # noqa: PT012
@@ -91,7 +88,7 @@ def test_giving_up_leaves_the_old_one(tmp_path: Path) -> None:
     snapshot.close()
 
 
-def test_what_a_crash_left_is_overwritten(tmp_path: Path) -> None:
+def test_overwrites_leftover_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "snap.tmp").write_bytes(b"x" * 1000)
     SnapshotFile.create(tmp_path / "snap", 1, 1, [b"state"]).close()
     snapshot = SnapshotFile.open(tmp_path / "snap")
@@ -101,12 +98,12 @@ def test_what_a_crash_left_is_overwritten(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("number", range(8))
-def test_any_failed_call_leaves_an_old_or_a_new_one(number: int, code: int) -> None:
+def test_io_error_leaves_old_or_new_snapshot(number: int, code: int) -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     SnapshotFile.create("/snap", 1, 1, [b"old"], fs=disk).close()
     disk.fail_at = len(disk.events) + number
-    disk.error = lambda: OSError(code, "the disk says no")
-    with pytest.raises(StorageFailedError, match=r"the snapshot /snap\.tmp: cannot .*: the disk says no"):
+    disk.error = lambda: OSError(code, "injected failure")
+    with pytest.raises(StorageFailedError, match=r"the snapshot /snap\.tmp: cannot .*: injected failure"):
         SnapshotFile.create("/snap", 2, 1, [b"new"], fs=disk)
     assert disk.failed == 1
     assert not disk.open_paths
@@ -124,7 +121,7 @@ def test_any_failed_call_leaves_an_old_or_a_new_one(number: int, code: int) -> N
         (28, b"\x09", "bytes where .* are expected, 9 of data"),
     ],
 )
-def test_a_damaged_header(tmp_path: Path, offset: int, data: bytes, part: str) -> None:
+def test_rejects_corrupt_header(tmp_path: Path, offset: int, data: bytes, part: str) -> None:
     path = tmp_path / "snap"
     SnapshotFile.create(path, 1, 1, [b"12345678"]).close()
     content = bytearray(path.read_bytes())
@@ -134,7 +131,7 @@ def test_a_damaged_header(tmp_path: Path, offset: int, data: bytes, part: str) -
         SnapshotFile.open(path)
 
 
-def test_unreadable_meta_data_do_not_matter(tmp_path: Path) -> None:
+def test_ignores_unreadable_meta(tmp_path: Path) -> None:
     path = tmp_path / "snap"
     SnapshotFile.create(path, 1, 1, [b"12345678"]).close()
     content = bytearray(without_segment(path.read_bytes(), b"CRCS"))
@@ -145,7 +142,7 @@ def test_unreadable_meta_data_do_not_matter(tmp_path: Path) -> None:
     snapshot.close()
 
 
-def test_a_block_that_has_changed_since_the_snapshot_was_opened(tmp_path: Path) -> None:
+def test_detects_block_modified_after_open(tmp_path: Path) -> None:
     path = tmp_path / "snap"
     data = bytes(range(256)) * 1024
     snapshot = SnapshotFile.create(path, 7, 1, [data[:100_000], data[100_000:]])
@@ -162,7 +159,7 @@ def test_a_block_that_has_changed_since_the_snapshot_was_opened(tmp_path: Path) 
         SnapshotFile.open(path)
 
 
-def test_missing_and_unusable(tmp_path: Path) -> None:
+def test_missing_and_unusable_paths(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         SnapshotFile.open(tmp_path / "snap")
     (tmp_path / "file").write_text("x")

@@ -1,4 +1,4 @@
-"""The tail cache, compared with a plain list, and a log that reads from it instead of from files."""
+"""The tail cache: a model-based test, its memory limit, and its use by FileLog."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zmqraft.storage.log.tail_cache import TailCache
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_against_a_list(seed: int) -> None:
+def test_matches_model(seed: int) -> None:
     random = Random(seed)
     cache = TailCache(random.choice([0, 1000, 5000, 100_000]))
     entries: list[LogEntry] = []
@@ -40,14 +40,14 @@ def test_against_a_list(seed: int) -> None:
         assert list(batch) == entries[first - 1 : batch.last_index]
         assert first <= batch.last_index <= last
         assert len(batch) == 1 or batch.size <= size_max
-        # A batch has as many entries as fit, or at least half of the wanted size.
+        # A batch has as many entries as fit, or at least half of the requested size.
         following = len(entries[batch.last_index].to_bytes()) if batch.last_index < last else size_max
         assert batch.size + following > size_max or 2 * batch.size >= size_max or batch.last_index == last
     assert cache.size <= 100_000
     assert hits + misses > 100
 
 
-def test_its_memory_is_bounded() -> None:
+def test_memory_is_bounded() -> None:
     cache = TailCache(10_000)
     for index in range(1, 1001):
         cache.append(batch_of(make_entry(index)))
@@ -63,7 +63,7 @@ def test_its_memory_is_bounded() -> None:
     assert cache.size == 0
 
 
-def test_small_batches_are_joined_and_large_ones_are_not_copied() -> None:
+def test_joins_small_batches_without_copying_large_ones() -> None:
     cache = TailCache(100_000)
     for index in range(1, 11):
         cache.append(batch_of(make_entry(index)))
@@ -76,26 +76,26 @@ def test_small_batches_are_joined_and_large_ones_are_not_copied() -> None:
 
 
 class _Unreadable(OsFileSystem):
-    """Fails on every read while `is_closed`."""
+    """Fails on every read while `fail_reads` is set."""
 
-    is_closed = False
+    fail_reads = False
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
-        if self.is_closed:
+        if self.fail_reads:
             raise AssertionError("a file was read")
         return super().pread(handle, size, offset)
 
 
-def test_what_was_just_appended_is_read_from_no_file(tmp_path: Path) -> None:
+def test_recent_entries_need_no_disk_read(tmp_path: Path) -> None:
     fs = _Unreadable()
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8, fs=fs)
     for index in range(1, 31):
         log.append(batch_of(make_entry(index)))
     log.sync()
-    fs.is_closed = True
+    fs.fail_reads = True
     assert [entry.index for entry in log.read(1, 30, 10_000)] == list(range(1, 31))
     log.truncate_after(20)
     log.append(batch_of(make_entry(21, term=2)))
     assert [entry.term for entry in log.read(18, 21, 10_000)] == [1, 1, 1, 2]
-    fs.is_closed = False
+    fs.fail_reads = False
     log.close()

@@ -1,4 +1,4 @@
-"""`verify` finds everything at which a peer would stop, says where it is, and changes nothing."""
+"""`verify` finds and locates everything that would stop a peer, without modifying any file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FIRST = "/data/log/00000/00/00/00000000000001.rlog"
 SECOND = "/data/log/00000/00/00/00000000000008.rlog"
 
 
-def sealed(disk: SimulatedDisk) -> SimulatedDisk:
+def read_only(disk: SimulatedDisk) -> SimulatedDisk:
     """Return a copy of the disk that allows no changes."""
     copy = disk.crash()
     copy.cut_after = 0
@@ -36,7 +36,7 @@ def open_log(disk: SimulatedDisk) -> FileLog:
 
 
 def log_disk(*, closed: bool) -> SimulatedDisk:
-    """Return a disk with 12 entries in two files, written in units of 3."""
+    """Return a disk with 12 entries in two files, written in sync groups of 3."""
     random = Random(3)
     disk = SimulatedDisk()
     disk.mkdir("/data")
@@ -50,7 +50,7 @@ def log_disk(*, closed: bool) -> SimulatedDisk:
     return disk.crash()
 
 
-def changed(disk: SimulatedDisk, path: str, change: Callable[[bytearray], object]) -> SimulatedDisk:
+def modified(disk: SimulatedDisk, path: str, change: Callable[[bytearray], object]) -> SimulatedDisk:
     """Return a copy of the disk with a changed file."""
     copy = disk.crash()
     content = bytearray(copy.content(path))
@@ -91,92 +91,92 @@ def entries_after_opening(disk: SimulatedDisk) -> list[LogEntry] | None:
 
 @pytest.mark.parametrize("path", [FIRST, SECOND])
 @pytest.mark.parametrize("closed", [True, False])
-def test_each_byte_of_a_log_flipped(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
-    """`verify` reports damage exactly if a peer does not start, and a torn file if it starts with fewer entries.
+def test_flip_each_byte_of_log(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
+    """`verify` reports BAD exactly if a peer fails to start, and TORN if it starts with fewer entries.
 
-    A peer that can ask others gets every damaged entry, checksum and offset back.
+    Repair from other peers restores every corrupt entry, checksum and offset.
     """
     caplog.set_level(logging.CRITICAL)
-    whole = log_disk(closed=closed)
-    expected = entries_after_opening(whole.crash())
+    intact = log_disk(closed=closed)
+    expected = entries_after_opening(intact.crash())
     assert expected is not None
     assert len(expected) == 12
-    content = whole.content(path)
-    with contextlib.closing(IndexFile.open(path, fs=whole, writable=False)) as file:
+    content = intact.content(path)
+    with contextlib.closing(IndexFile.open(path, fs=intact, writable=False)) as file:
         slots = content.index(b"CRCS") + 28
         data = range(file.data_offset, len(content))
-        mendable = {*range(24, 24 + 4 * file.count), *range(slots, slots + 4 * file.count), *data}
-    mended, refused = 0, []
-    for disk, offset, bits in flipped(whole, path):
-        reports = verify("/data", fs=sealed(disk))
+        repairable = {*range(24, 24 + 4 * file.count), *range(slots, slots + 4 * file.count), *data}
+    repaired, rejected = 0, []
+    for disk, offset, bits in flipped(intact, path):
+        reports = verify("/data", fs=read_only(disk))
         entries = entries_after_opening(disk.crash())
         bad, torn = found(reports, Severity.BAD), found(reports, Severity.TORN)
         if entries is not None:
             assert not bad, (offset, bad)
             assert entries == expected[: len(entries)]
-            # Only the last unit of a log that was not closed can look torn, and never because of a single bit.
+            # Only the last sync group of a log that was not closed can look torn, and never because of a single bit.
             assert len(entries) == 12 or (torn and bits > 1 and not closed and path == SECOND and len(entries) >= 9)
             continue
-        assert path in {place[0] for place in bad}, offset
-        assert all(place[1:] != (None, None) for place in bad), (offset, bad)
+        assert path in {location[0] for location in bad}, offset
+        assert all(location[1:] != (None, None) for location in bad), (offset, bad)
         runs: list[tuple[int, int]] = []
         try:
             log = open_repaired(disk, expected, 8, runs)
         except CorruptionError as error:
-            assert offset not in mendable
-            refused.append(str(error))
+            assert offset not in repairable
+            rejected.append(str(error))
             continue
         assert read_all(log) == expected, offset
         log.close()
-        mended += 1
+        repaired += 1
         assert all(low <= high <= low + 1 for low, high in runs)
         if offset in data and not closed:
             assert disk.content(path)[data.start :].rstrip(b"\0") == content[data.start :].rstrip(b"\0")
-    assert mended > 200
-    assert len(refused) > 20
-    assert all(message.startswith(f"{path}: ") and "backup" in message for message in refused)
+    assert repaired > 200
+    assert len(rejected) > 20
+    assert all(message.startswith(f"{path}: ") and "backup" in message for message in rejected)
 
 
-def test_each_byte_of_a_state_file_flipped(caplog: pytest.LogCaptureFixture) -> None:
+def test_flip_each_byte_of_state_file(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
-    whole = SimulatedDisk()
+    intact = SimulatedDisk()
 
     def open_state(disk: SimulatedDisk) -> RaftPersistence:
         return RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"secret", fs=disk)
 
-    state = open_state(whole)
+    state = open_state(intact)
     for term in range(1, 6):
         state.update_vote(term, None)
         state.update_vote(term, str(term % 3))
     state.update_peers([("1", "tcp://127.0.0.1:8047")], b"123456789012", 40)
     state.close()
-    damaged = 0
-    for disk, offset, _ in flipped(whole, "/data/raft.pers"):
-        reports = verify("/data/raft.pers", fs=sealed(disk))
+    corrupt = 0
+    for disk, offset, _ in flipped(intact, "/data/raft.pers"):
+        reports = verify("/data/raft.pers", fs=read_only(disk))
         try:
             state = open_state(disk)
         except ConfigurationError:
             continue
         except CorruptionError:
-            damaged += 1
+            corrupt += 1
             bad = found(reports, Severity.BAD)
             assert bad, offset
-            assert None not in [place[1] for place in bad]
+            assert None not in [location[1] for location in bad]
         else:
-            # Damage goes unnoticed only in the name of the checksum.
+            # Corruption goes undetected only in the checksum's key.
             assert not found(reports, Severity.BAD), offset
             assert (state.current_term, state.voted_for, state.peers_index) == (5, "2", 40)
-            assert b"crc32c" in whole.content("/data/raft.pers")[max(offset - 6, 0) : offset + 7]
+            assert b"crc32c" in intact.content("/data/raft.pers")[max(offset - 6, 0) : offset + 7]
             state.close()
-    assert damaged > 200
+    assert corrupt > 200
 
 
-def test_each_byte_of_a_snapshot_flipped() -> None:
-    whole = SimulatedDisk()
-    SnapshotFile.create("/snap", 12, 3, [b"the state of it"], fs=whole).close()
-    whole.sync_directory("/")
-    for disk, offset, _ in flipped(whole, "/snap"):
-        reports = verify("/snap", fs=sealed(disk))
+def test_flip_each_byte_of_snapshot() -> None:
+    intact = SimulatedDisk()
+    SnapshotFile.create("/snap", 12, 3, [b"the state of it"], fs=intact).close()
+    intact.sync_directory("/")
+    for disk, offset, _ in flipped(intact, "/snap"):
+        reports = verify("/snap", fs=read_only(disk))
         try:
             snapshot = SnapshotFile.open("/snap", fs=disk)
         except CorruptionError:
@@ -190,58 +190,58 @@ def test_each_byte_of_a_snapshot_flipped() -> None:
 
 @pytest.mark.parametrize("path", [FIRST, SECOND])
 @pytest.mark.parametrize("closed", [True, False])
-def test_a_log_that_was_cut_off(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_truncated_log(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
-    whole = log_disk(closed=closed)
-    for size in range(0, len(whole.content(path)), 3):
+    intact = log_disk(closed=closed)
+    for size in range(0, len(intact.content(path)), 3):
 
         def cut(content: bytearray, size: int = size) -> None:
             del content[size:]
 
-        disk = changed(whole, path, cut)
-        reports = verify("/data", fs=sealed(disk))
+        disk = modified(intact, path, cut)
+        reports = verify("/data", fs=read_only(disk))
         if entries_after_opening(disk) is None:
-            assert path in {place[0] for place in found(reports, Severity.BAD)}, size
+            assert path in {location[0] for location in found(reports, Severity.BAD)}, size
         else:
             assert not found(reports, Severity.BAD), size
 
 
-def test_every_problem_is_found_not_only_the_first() -> None:
-    whole = log_disk(closed=True)
-    files = [IndexFile.open(path, fs=whole, writable=False) for path in (FIRST, SECOND)]
-    places = {index: files[index > 7].file_offset(index) for index in (2, 5, 9)}
+def test_reports_all_problems() -> None:
+    intact = log_disk(closed=True)
+    files = [IndexFile.open(path, fs=intact, writable=False) for path in (FIRST, SECOND)]
+    offsets = {index: files[index > 7].file_offset(index) for index in (2, 5, 9)}
 
-    def damage(content: bytearray, indexes: tuple[int, ...]) -> None:
+    def corrupt(content: bytearray, indexes: tuple[int, ...]) -> None:
         for index in indexes:
-            content[places[index] + 3] ^= 1
+            content[offsets[index] + 3] ^= 1
 
-    disk = changed(whole, FIRST, lambda content: damage(content, (2, 5)))
-    disk = changed(disk, SECOND, lambda content: damage(content, (9,)))
+    disk = modified(intact, FIRST, lambda content: corrupt(content, (2, 5)))
+    disk = modified(disk, SECOND, lambda content: corrupt(content, (9,)))
     SnapshotFile.create("/data/snap", 0, 0, [b"x" * 10], fs=disk).close()
-    disk = changed(disk, "/data/snap", lambda content: content.pop())
-    reports = verify("/data", fs=sealed(disk))
+    disk = modified(disk, "/data/snap", lambda content: content.pop())
+    reports = verify("/data", fs=read_only(disk))
     bad = found(reports, Severity.BAD)
-    assert bad[1:] == [(FIRST, places[2], 2), (FIRST, places[5], 5), (SECOND, places[9], 9)]
+    assert bad[1:] == [(FIRST, offsets[2], 2), (FIRST, offsets[5], 5), (SECOND, offsets[9], 9)]
     assert bad[0][0] == "/data/snap"
-    assert [found(verify(path, fs=sealed(disk)), Severity.BAD) for path in (FIRST, SECOND)] == [bad[1:3], bad[3:]]
+    assert [found(verify(path, fs=read_only(disk)), Severity.BAD) for path in (FIRST, SECOND)] == [bad[1:3], bad[3:]]
 
 
-def test_a_torn_end_is_bad_in_a_file_that_is_not_the_newest() -> None:
-    whole = log_disk(closed=False)
+def test_torn_tail_is_bad_in_older_file() -> None:
+    intact = log_disk(closed=False)
 
     def tear(content: bytearray) -> None:
         del content[len(content.rstrip(b"\0")) - 5 :]
 
-    disk = changed(whole, SECOND, tear)
-    (newest,) = verify(SECOND, fs=sealed(disk))
+    disk = modified(intact, SECOND, tear)
+    (newest,) = verify(SECOND, fs=read_only(disk))
     assert newest.severity is Severity.TORN
-    disk = changed(whole, FIRST, tear)
-    (older,) = verify(FIRST, fs=sealed(disk))
+    disk = modified(intact, FIRST, tear)
+    (older,) = verify(FIRST, fs=read_only(disk))
     assert older.severity is Severity.BAD
-    assert found(verify("/data", fs=sealed(disk)), Severity.BAD) == found([older], Severity.BAD)
+    assert found(verify("/data", fs=read_only(disk)), Severity.BAD) == found([older], Severity.BAD)
 
 
-def test_a_missing_file_is_a_gap() -> None:
+def test_missing_file_is_gap() -> None:
     disk = log_disk(closed=True)
     disk.unlink(FIRST)
     assert found(verify("/data", fs=disk), Severity.BAD) == [(SECOND, 16, 8)]
@@ -251,7 +251,7 @@ def test_a_missing_file_is_a_gap() -> None:
     assert not found(verify("/old", fs=disk), Severity.BAD)
 
 
-def test_a_file_in_a_wrong_folder() -> None:
+def test_file_in_wrong_directory() -> None:
     disk = log_disk(closed=True)
     disk.mkdir("/data/log/00001")
     disk.mkdir("/data/log/00001/00")
@@ -261,8 +261,8 @@ def test_a_file_in_a_wrong_folder() -> None:
     assert found(verify("/data", fs=disk), Severity.BAD) == [(wrong, None, None)]
 
 
-def test_a_file_that_cannot_be_read() -> None:
-    whole = log_disk(closed=True)
+def test_unreadable_file() -> None:
+    intact = log_disk(closed=True)
 
     class BadSector(SimulatedDisk):
         def pread(self, handle: int, size: int, offset: int) -> bytes:
@@ -271,13 +271,13 @@ def test_a_file_that_cannot_be_read() -> None:
             return super().pread(handle, size, offset)
 
     disk = BadSector()
-    disk.root = whole.root
+    disk.root = intact.root
     (first, *_) = [report for report in verify("/data", fs=disk) if report.path == FIRST]
     assert [finding.text for finding in first.findings] == ["cannot be read: Input/output error"]
 
 
 @pytest.mark.parametrize("name", ["compacted", "installed", "multifile", "truncated", "raft.pers", "raft-torn.pers"])
-def test_what_zmq_raft_wrote_is_unknown_not_bad(name: str) -> None:
+def test_zmq_raft_files_are_unknown(name: str) -> None:
     before = {file: file.read_bytes() for file in COMPAT.rglob("*") if file.is_file()}
     reports = verify(COMPAT / name)
     assert {report.severity for report in reports} <= {Severity.UNKNOWN, Severity.TORN}
@@ -286,7 +286,7 @@ def test_what_zmq_raft_wrote_is_unknown_not_bad(name: str) -> None:
     assert {file: file.read_bytes() for file in COMPAT.rglob("*") if file.is_file()} == before
 
 
-def test_a_log_that_both_wrote(tmp_path: Path) -> None:
+def test_log_written_by_both_implementations(tmp_path: Path) -> None:
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
     log.append(batch_of(*(make_entry(index) for index in range(1, 11))))
     log.sync()
@@ -305,7 +305,7 @@ def test_a_log_that_both_wrote(tmp_path: Path) -> None:
     assert [report.severity for report in verify(tmp_path)] == [None, Severity.UNKNOWN, Severity.UNKNOWN]
 
 
-def test_a_half_made_newest_file_is_torn() -> None:
+def test_incomplete_newest_file_is_torn() -> None:
     disk = log_disk(closed=True)
     third = "/data/log/00000/00/00/00000000000010.rlog"
     handle = disk.open(third, write=True, create=True)
@@ -316,17 +316,17 @@ def test_a_half_made_newest_file_is_torn() -> None:
     assert found(verify(third, fs=disk), Severity.TORN) == [(third, None, None)]
 
 
-def test_a_log_below_its_snapshot_gives_way() -> None:
+def test_predicts_log_replacement() -> None:
     disk = log_disk(closed=True)
     SnapshotFile.create("/data/snap", 50, 9, [b"state"], fs=disk).close()
-    reports = verify("/data", fs=sealed(disk.crash()))
+    reports = verify("/data", fs=read_only(disk.crash()))
     assert found(reports, Severity.BAD) == []
     assert found(reports, Severity.TORN) == [("/data/log", None, None)]
     (report,) = [report for report in reports if report.path == "/data/log"]
     assert "with the snapshot of entry 50" in report.findings[0].text
 
 
-def test_what_is_no_data_of_a_peer(tmp_path: Path) -> None:
+def test_rejects_non_data_paths(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="not the data directory"):
         verify(tmp_path)
     with pytest.raises(StorageError, match="no such file"):
@@ -338,38 +338,38 @@ def test_what_is_no_data_of_a_peer(tmp_path: Path) -> None:
 
 def test_repairs_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     """`verify` repairs nothing, so it must not log any repairs."""
-    whole = log_disk(closed=False)
-    torn = changed(whole, SECOND, lambda content: content.__delitem__(slice(len(content.rstrip(b"\0")) - 5, None)))
-    assert found(verify("/data", fs=sealed(torn)), Severity.TORN)
+    intact = log_disk(closed=False)
+    torn = modified(intact, SECOND, lambda content: content.__delitem__(slice(len(content.rstrip(b"\0")) - 5, None)))
+    assert found(verify("/data", fs=read_only(torn)), Severity.TORN)
     assert caplog.records == []
 
 
-class Changing(SimulatedDisk):
-    """A disk on which a running peer has written only half of a change when it is first read."""
+class ConcurrentlyWrittenDisk(SimulatedDisk):
+    """A disk on which a running peer has written only half of an update when it is first read."""
 
-    def __init__(self, torn: SimulatedDisk, whole: SimulatedDisk) -> None:
+    def __init__(self, torn: SimulatedDisk, intact: SimulatedDisk) -> None:
         super().__init__()
         self.root = torn.root
-        self._whole = whole
+        self._intact = intact
 
     def listdir(self, path: str) -> list[str]:
         names = super().listdir(path)
         if path == "/data/log":
-            self._looks = getattr(self, "_looks", 0) + 1
-            if self._looks > 1:
-                self.root = self._whole.root
+            self._listings = getattr(self, "_listings", 0) + 1
+            if self._listings > 1:
+                self.root = self._intact.root
         return names
 
 
-def test_what_was_only_seen_once_does_not_count() -> None:
-    whole = log_disk(closed=False)
-    torn = changed(whole, FIRST, lambda content: content.__setitem__(-3, 7))
-    assert found(verify("/data", fs=sealed(torn)), Severity.BAD)
-    assert not found(verify("/data", fs=Changing(torn, whole)), Severity.BAD)
+def test_ignores_transient_findings() -> None:
+    intact = log_disk(closed=False)
+    torn = modified(intact, FIRST, lambda content: content.__setitem__(-3, 7))
+    assert found(verify("/data", fs=read_only(torn)), Severity.BAD)
+    assert not found(verify("/data", fs=ConcurrentlyWrittenDisk(torn, intact)), Severity.BAD)
 
 
 @pytest.mark.parametrize("number", range(8))
-def test_nothing_that_a_crash_leaves_is_bad(number: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_crash_states_are_never_bad(number: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
     """After any power failure, a peer starts, and `verify` predicts with which entries."""
     caplog.set_level(logging.CRITICAL)
     random = Random(seed * 1000 + number)
@@ -388,12 +388,12 @@ def test_nothing_that_a_crash_leaves_is_bad(number: int, seed: int, caplog: pyte
             log.sync()
         unsynced = disk.unsynced()
         crashed = disk.crash([item for item in unsynced if random.random() < 0.5])
-        reports = verify("/data", fs=sealed(crashed))
+        reports = verify("/data", fs=read_only(crashed))
         assert not found(reports, Severity.BAD)
-        entries_then = entries_after_opening(crashed)
-        assert entries_then is not None
+        recovered = entries_after_opening(crashed)
+        assert recovered is not None
         unknown = found(reports, Severity.UNKNOWN)
-        if not found(reports, Severity.TORN) and not unknown and entries_then:
+        if not found(reports, Severity.TORN) and not unknown and recovered:
             last = [report.values["lastIndex"] for report in reports if "lastIndex" in report.values]
-            assert max(last) == entries_then[-1].index
+            assert max(last) == recovered[-1].index
     log.close()

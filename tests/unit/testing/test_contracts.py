@@ -1,4 +1,4 @@
-"""The contract tests in zmqraft.testing run without pytest, and each fails if one promise is broken."""
+"""The contract tests in zmqraft.testing run without pytest and detect each violated guarantee."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Snapshots(SnapshotContract):
 
 
 @pytest.mark.parametrize("contract", [Logs, States, Snapshots])
-def test_the_set_in_memory_keeps_them(contract: type[Any]) -> None:
+def test_memory_implementations_pass(contract: type[Any]) -> None:
     assert len(run_contract(contract)) >= 4
 
 
@@ -78,93 +78,93 @@ class ReadsNothing(MemoryLog):
         return batch if batch.size <= size_max else EntryBatch.empty(first)
 
 
-class KeepsConfigurations(MemoryLog):
+class KeepsTruncatedConfigs(MemoryLog):
     def truncate_after(self, index: int) -> None:
         configs = self.config_indexes()
         super().truncate_after(index)
         self._indexes.configs = configs
 
 
-class KeepsRequests(MemoryLog):
+class DropsIdsOnTruncate(MemoryLog):
     def truncate_after(self, index: int) -> None:
         if index < self.last_index:
             self._indexes.requests = type(self.request_index)(None)
         super().truncate_after(index)
 
 
-class TakesAnything(MemoryLog):
+class AcceptsAnyIndex(MemoryLog):
     def append(self, batch: EntryBatch) -> None:
         super().append(batch.with_first_index(self.last_index + 1))
 
 
-class ForgetsTheSnapshot(MemoryLog):
+class OmitsSnapshotTerm(MemoryLog):
     def term_at(self, index: int) -> int | None:
         return super().term_at(index) if index >= self.first_index else None
 
 
-class StaysWhereItIs(MemoryLog):
+class SkipsCompaction(MemoryLog):
     def compact(self, snapshot: SnapshotBase) -> None:
         self._check_compaction(snapshot)
 
 
-class CompactsToAnything(MemoryLog):
+class SkipsCompactionCheck(MemoryLog):
     def _check_compaction(self, snapshot: SnapshotBase) -> None:
         pass
 
 
-class PlacesNothing(MemoryLog):
+class SkipsActivation(MemoryLog):
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         super().begin_compaction(snapshot)
         return lambda: None
 
 
-class ForgetsBelowTheSnapshot(MemoryLog):
+class DropsIdsOnCompact(MemoryLog):
     def compact(self, snapshot: SnapshotBase) -> None:
         super().compact(snapshot)
         self._indexes.requests = type(self.request_index)(None)
 
 
-class KeepsTheLog(MemoryLog):
+class KeepsEntriesOnInstall(MemoryLog):
     def install(self, snapshot: SnapshotBase) -> None:
         frames = self._frames
         super().install(snapshot)
         self._frames = frames
 
 
-class ForgetsWhatItInstalled(MemoryLog):
+class InstallIsNotDurable(MemoryLog):
     def install(self, snapshot: SnapshotBase) -> None:
         before = self._durable_snapshot
         super().install(snapshot)
         self._durable_snapshot = before
 
 
-class CutsWhenItInstalls(MemoryLog):
+class DropsSuffixOnInstall(MemoryLog):
     def install(self, snapshot: SnapshotBase) -> None:
         self._indexes.terms = TermRuns([(snapshot.index, snapshot.term + 1)])
         super().install(snapshot)
 
 
-class InstallsAnything(MemoryLog):
+class SkipsInstallCheck(MemoryLog):
     def install(self, snapshot: SnapshotBase) -> None:
         assert self._receiver is not None
         self._receiver.received = snapshot
         super().install(snapshot)
 
 
-class TakesIdsForNewOnes(MemoryLog):
+class DropsIdsOnInstall(MemoryLog):
     def install(self, snapshot: SnapshotBase) -> None:
         super().install(snapshot)
         self._indexes.requests = type(self.request_index)(None)
 
 
-class GoesBack(MemoryLog):
+class ActivatesStaleSnapshot(MemoryLog):
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         super().begin_compaction(snapshot)
 
-        def place() -> None:
+        def activate() -> None:
             self._durable_snapshot = snapshot
 
-        return place
+        return activate
 
 
 class ChangesVotes(MemoryPersistence):
@@ -173,7 +173,7 @@ class ChangesVotes(MemoryPersistence):
         super().update_vote(current_term, voted_for)
 
 
-class ForgetsVotes(MemoryPersistence):
+class LosesVotes(MemoryPersistence):
     def crash(self) -> MemoryPersistence:
         state = super().crash()
         state.voted_for = None
@@ -186,24 +186,24 @@ class SharesPeers(MemoryPersistence):
         self._peers = peers
 
 
-class ReadsBackwards(MemorySnapshot):
+class ClampsReadOffset(MemorySnapshot):
     def read(self, offset: int, size: int) -> bytes:
         return super().read(min(offset, self.size - 1), size)
 
 
 CONTRACTS = {MemoryLog: Logs, MemoryPersistence: States, MemorySnapshot: Snapshots}
-#: All classes above that break a promise.
+#: All classes above that violate a guarantee.
 BROKEN = [each for kind in CONTRACTS for each in kind.__subclasses__() if each.__module__ == __name__]
 
 
 @pytest.mark.parametrize("broken", BROKEN)
-def test_a_broken_promise_is_found(broken: type) -> None:
+def test_detects_violation(broken: type) -> None:
     contract = next(contract for kind, contract in CONTRACTS.items() if issubclass(broken, kind))
     derived = type("Broken", (contract,), {"kind": broken})
     with pytest.raises(AssertionError, match=r": expected .*, (found|returned|raised) "):
         run_contract(derived)
 
 
-def test_the_contracts_need_no_pytest() -> None:
+def test_contracts_do_not_import_pytest() -> None:
     source = "import sys, zmqraft.testing; sys.exit('pytest' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", source], check=False).returncode == 0

@@ -1,4 +1,4 @@
-"""The directory of a peer's files: its lock, and the room on its disk."""
+"""The data directory: creation, locking and free space."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_after_fork
 
-#: How many bytes updates must leave free. That is enough for the next index file, which is allocated ahead (up to 16
-#: MiB), for what is written until the disk is checked again, for state files, and for the entries that a follower must
-#: still store if its leader has more room. On a small disk, one part in `_RESERVE_PART` of it must stay free instead.
+#: Free space that writes must leave, in bytes. It covers the preallocated next index file (up to 16 MiB), writes until
+#: the next check, state files, and entries that a follower must still store when its leader has more space. On a small
+#: disk, the reserve is its size divided by `_RESERVE_DIVISOR`.
 _RESERVE_MAX: Final = 64 << 20
-_RESERVE_PART: Final = 8
+_RESERVE_DIVISOR: Final = 8
 
 
 def ensure_directory(fs: FileSystem, path: str) -> None:
-    """Make a directory and its missing parents, and sync each one in its parent. Raises OSError."""
+    """Create a directory and its missing parents, durably."""
     kind = fs.kind(path)
     if kind == "directory":
         return
@@ -31,18 +31,26 @@ def ensure_directory(fs: FileSystem, path: str) -> None:
     try:
         fs.mkdir(path)
     except FileExistsError:
-        # Another peer that keeps its data there was faster.
+        # Another peer with the same parent directory won the race.
         if fs.kind(path) != "directory":
             raise
     fs.sync_directory(parent)
 
 
 def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> contextlib.ExitStack:
-    """Lock a data directory, so that no other process writes the files of this peer. If it does not exist, make it.
+    """Lock a data directory against other processes, creating it if necessary.
 
-    Take the lock before you open any file in the directory. It is released when the process ends, or when the returned
-    context manager is left or closed. Raises ConfigurationError if another process holds the lock, or if the directory
-    cannot be made or opened.
+    Acquire the lock before opening any file in the directory.
+
+    Args:
+        path: The data directory.
+        fs: The file system to use.
+
+    Returns:
+        A context manager. The lock is released when it exits or is closed, or when the process ends.
+
+    Raises:
+        ConfigurationError: Another process holds the lock, or the directory cannot be created or opened.
     """
     path = str(PurePath(path))
     lock = contextlib.ExitStack()
@@ -51,7 +59,7 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         lock.callback(fs.close, fs.lock(path))
     except BlockingIOError as error:
         raise ConfigurationError(
-            f"the data directory {path} is in use by another process; stop that one, or set another data.path"
+            f"the data directory {path} is in use by another process; stop it, or set another data.path"
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
@@ -63,7 +71,7 @@ _locks: weakref.WeakSet[contextlib.ExitStack] = weakref.WeakSet()
 
 
 def _release_all() -> None:
-    """Close the locks in a forked process. Otherwise, it would hold them even after this process has ended."""
+    """Close inherited locks in a forked child, which would otherwise hold them after the parent exits."""
     for lock in list(_locks):
         lock.close()
 
@@ -72,7 +80,12 @@ call_after_fork(_release_all)
 
 
 class DiskSpace:
-    """The room on the disk that holds ``path``."""
+    """Monitors the free space of a disk.
+
+    Args:
+        fs: The file system to query.
+        path: Any path on the disk.
+    """
 
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
@@ -80,15 +93,21 @@ class DiskSpace:
         self._is_short = False
 
     def shortage(self) -> str | None:
-        """Return why no updates should be written now, or None while there is room. Raises OSError.
+        """Check whether there is enough free space to accept writes.
 
-        After a shortage, a quarter more must be free, so that the answer does not alternate.
+        After a shortage the threshold is 25% higher, to prevent flapping.
+
+        Returns:
+            A description of the shortage, or None if there is enough space.
+
+        Raises:
+            OSError: The disk cannot be queried.
         """
         free, size = self._fs.free_space(self._path)
-        wanted = min(_RESERVE_MAX, size // _RESERVE_PART)
+        required = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
         if self._is_short:
-            wanted += wanted // 4
-        self._is_short = free < wanted
+            required += required // 4
+        self._is_short = free < required
         if not self._is_short:
             return None
-        return f"{free >> 10:,} KiB are free at {self._path}, and {wanted >> 10:,} KiB are needed to take updates"
+        return f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to take updates"

@@ -1,8 +1,8 @@
-"""Refuse every write after the first one that failed. Logs, snapshots and state files have this in common.
+"""Fail-stop writes and I/O error handling, shared by logs, snapshots and state files.
 
-A failed sync must not be tried again: the kernel may have dropped the data, and would then report success
-(docs/faults.md, row W15). So every call that writes runs in `FailStop.writing`, or reports to `FailStop.write_failed`.
-Any exception in it, even an interrupt of the program, is final for the object.
+A failed sync must never be retried: the kernel may have dropped the data and would then report success (docs/faults.md,
+row W15). Every write therefore runs inside `FailStop.writing` or reports to `FailStop.write_failed`. Any exception
+there, including KeyboardInterrupt, permanently fails the object.
 """
 
 from __future__ import annotations
@@ -15,20 +15,26 @@ from typing import Final
 
 from zmqraft.errors import StorageError, StorageFailedError
 
-#: A disk writes a sector completely or not at all.
+#: The unit of atomic disk writes, in bytes.
 SECTOR_SIZE: Final = 512
 
 
 class FailStop:
-    """`failure` is the first error of a write, or None. After an error, every write is refused."""
+    """Mixin that rejects all writes after the first failure.
 
-    def __init__(self, what: str) -> None:
-        """``what`` names the object in error messages, with its path."""
-        self._what = what
+    Args:
+        name: Describes the object in error messages, including its path.
+
+    Attributes:
+        failure: The first write error, or None.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
         self.failure: BaseException | None = None
 
     def fail(self, cause: BaseException) -> None:
-        """Refuse all later writes, as after a failed one. The first cause is kept."""
+        """Reject all further writes. Only the first cause is kept."""
         if self.failure is None:
             self.failure = cause
 
@@ -36,21 +42,18 @@ class FailStop:
         """Raise StorageFailedError if an earlier write failed."""
         if self.failure is not None:
             raise StorageFailedError(
-                f"an earlier write to {self._what} failed ({describe(self.failure)}); remove the cause and "
+                f"an earlier write to {self._name} failed ({describe(self.failure)}); remove the cause and "
                 "restart the peer"
             ) from self.failure
 
     def write_failed(self, action: str, error: BaseException) -> None:
-        """Refuse all later writes after this error. Raises StorageFailedError unless the program was interrupted."""
+        """Record a failed write, and raise StorageFailedError unless ``error`` is an interrupt or exit."""
         self.fail(error)
         if isinstance(error, Exception):
-            raise StorageFailedError(f"{self._what}: cannot {action}: {describe(error)}") from error
+            raise StorageFailedError(f"{self._name}: cannot {action}: {describe(error)}") from error
 
     def writing(self, action: str) -> _Writing:
-        """Return a context manager for a write. If the write fails, this and all later ones raise StorageFailedError.
-
-        Entering it raises StorageFailedError if an earlier write failed.
-        """
+        """Return a context manager that raises StorageFailedError if this or an earlier write fails."""
         return _Writing(self, action)
 
 
@@ -72,8 +75,8 @@ class _Writing:
 
 
 @contextlib.contextmanager
-def explained(action: str) -> Iterator[None]:
-    """Raise a StorageError that says what cannot be done in place of an OSError."""
+def wrap_os_errors(action: str) -> Iterator[None]:
+    """Convert an OSError into a StorageError that names the failed action."""
     try:
         yield
     except OSError as error:
@@ -81,7 +84,7 @@ def explained(action: str) -> Iterator[None]:
 
 
 def has_lost_sector(data: bytes, offset: int) -> bool:
-    """Return whether a sector of what is written at an offset, or the part of the first one, is all zero."""
+    """Return whether ``data``, written at ``offset``, is all zeros within any one sector."""
     start = 0
     while start < len(data):
         stop = start + SECTOR_SIZE - (offset + start) % SECTOR_SIZE
@@ -92,7 +95,14 @@ def has_lost_sector(data: bytes, offset: int) -> bool:
 
 
 def is_disk_full(error: BaseException | None) -> bool:
-    """Return whether an error, or its cause, says that a disk or a quota is full."""
+    """Check whether an error was caused by a full disk or an exceeded quota.
+
+    Args:
+        error: The error to check, including its ``__cause__`` chain.
+
+    Returns:
+        True if the chain contains ``ENOSPC`` or ``EDQUOT``.
+    """
     while error is not None:
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             return True
@@ -101,7 +111,7 @@ def is_disk_full(error: BaseException | None) -> bool:
 
 
 def describe(error: BaseException) -> str:
-    """Describe an error in one line. For errors of the operating system, that is the text and file, without number."""
+    """Return a one-line description of an error, omitting the errno of an OSError."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
     return str(error) or type(error).__name__

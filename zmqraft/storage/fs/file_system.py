@@ -1,11 +1,7 @@
-"""The file system as the storage sees it. All file access goes through a `FileSystem`.
+"""The file system interface through which all storage I/O goes.
 
-No other module in `zmqraft.storage` may import os or open a file (a test checks that), so tests can replace the whole
-disk with a simulated or faulty one.
-
-Calls raise OSError as the operating system does. Reads and writes are complete: `pwrite` has written everything when it
-returns, and `pread` returns less only at the end of the file. Python itself repeats interrupted calls (PEP 475).
-Handles are integers, and paths are strings.
+No other module in `zmqraft.storage` may import os or open a file (enforced by a test), so tests can substitute a
+simulated or faulty disk.
 """
 
 from __future__ import annotations
@@ -17,13 +13,13 @@ import socket
 import stat
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from zmqraft.protocol.connections import check_platform, with_descriptor
 
 _FULL_SYNC: int | None = None
-# Windows has neither. `check_platform` says so before they are used.
+# Windows has neither flag. `check_platform` rejects it before they are used.
 _DIRECTORY: Final[int] = getattr(os, "O_DIRECTORY", 0)
 with contextlib.suppress(ImportError):
     import fcntl
@@ -32,15 +28,37 @@ with contextlib.suppress(ImportError):
 
 
 class FileSystem(ABC):
-    """What the storage needs from the machine: files, and the time and host name that it stores in them."""
+    """The operating system services that storage needs: files, the wall clock and the host name.
+
+    Handles are integers and paths are strings. Methods raise `OSError` like the corresponding system calls. There are
+    no short reads or writes: `pwrite` writes everything, and `pread` returns less only at the end of the file.
+    """
 
     @abstractmethod
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
-        """Open a file for reading, or with ``write`` for reading and writing.
+        """Open a file.
 
-        ``create`` makes a new file and raises FileExistsError if there is one. ``truncate`` makes a new file or empties
-        the existing one.
+        Args:
+            path: The file to open.
+            write: Open for reading and writing instead of read-only.
+            create: Create the file, which must not exist.
+            truncate: Create the file, or empty it if it exists.
+
+        Returns:
+            A handle to pass to the other methods.
+
+        Raises:
+            FileExistsError: ``create`` is set and the file exists.
         """
+
+    @contextlib.contextmanager
+    def opened(self, path: str, *, write: bool = False, truncate: bool = False) -> Iterator[int]:
+        """Open a file as `open` does, and close it when the ``with`` block exits."""
+        handle = self.open(path, write=write, truncate=truncate)
+        try:
+            yield handle
+        finally:
+            self.close(handle)
 
     @abstractmethod
     def close(self, handle: int) -> None:
@@ -56,37 +74,40 @@ class FileSystem(ABC):
 
     @abstractmethod
     def fdatasync(self, handle: int) -> None:
-        """Make the data of the file durable, and its size."""
+        """Flush the file's data and size to disk."""
 
     @abstractmethod
     def is_at(self, handle: int, path: str) -> bool:
-        """Return whether ``path`` still leads to this open file, so it was not deleted, moved or replaced."""
+        """Return whether ``path`` still refers to this open file, which was not deleted, moved or replaced."""
 
     def is_deleted(self, handle: int, path: str) -> bool:
         """Return whether this open file was deleted from ``path``. Faster than `is_at`, but may miss a move."""
         return not self.is_at(handle, path)
 
     def check_at(self, handle: int, path: str) -> None:
-        """Raise FileNotFoundError if ``path`` no longer leads to this open file. Whatever is written to such a file is
-        lost when the process ends."""
+        """Check that ``path`` still refers to this open file; otherwise its data is lost when the process exits.
+
+        Raises:
+            FileNotFoundError: The file was deleted, moved or replaced.
+        """
         if not self.is_at(handle, path):
             raise FileNotFoundError(errno.ENOENT, "the file was deleted or replaced while it was in use", path)
 
     @abstractmethod
     def free_space(self, path: str) -> tuple[int, int]:
-        """Return the free and the total number of bytes of the disk that holds ``path``."""
+        """Return ``(free, total)`` in bytes for the disk that holds ``path``."""
 
     @abstractmethod
     def sync_directory(self, path: str) -> None:
-        """Make the names in a directory durable: files that were created, renamed, linked or unlinked there."""
+        """Flush a directory, making creations, renames, links and unlinks in it durable."""
 
     @abstractmethod
     def truncate(self, handle: int, size: int) -> None:
-        """Cut or extend the file to ``size`` bytes."""
+        """Truncate or extend the file to ``size`` bytes."""
 
     @abstractmethod
     def allocate(self, handle: int, offset: int, size: int) -> None:
-        """Reserve a range on the disk and extend the file if needed. New bytes are zero (posix_fallocate)."""
+        """Preallocate a byte range like ``posix_fallocate``, extending the file with zeros if necessary."""
 
     @abstractmethod
     def size(self, handle: int) -> int:
@@ -94,7 +115,7 @@ class FileSystem(ABC):
 
     @abstractmethod
     def kind(self, path: str) -> str | None:
-        """Return ``"file"``, ``"directory"``, ``"other"``, or None if nothing is there."""
+        """Return ``"file"``, ``"directory"``, ``"other"``, or None if the path does not exist."""
 
     @abstractmethod
     def listdir(self, path: str) -> list[str]:
@@ -102,7 +123,7 @@ class FileSystem(ABC):
 
     @abstractmethod
     def mkdir(self, path: str) -> None:
-        """Make one directory. Its parent must exist."""
+        """Create a directory. Its parent must exist."""
 
     @abstractmethod
     def rename(self, source: str, target: str) -> None:
@@ -110,11 +131,11 @@ class FileSystem(ABC):
 
     @abstractmethod
     def link(self, source: str, target: str) -> None:
-        """Give a file a second name."""
+        """Create a hard link ``target`` to the file ``source``."""
 
     @abstractmethod
     def unlink(self, path: str) -> None:
-        """Remove a name of a file."""
+        """Remove a file's directory entry."""
 
     @abstractmethod
     def rmdir(self, path: str) -> None:
@@ -122,40 +143,46 @@ class FileSystem(ABC):
 
     @abstractmethod
     def lock(self, path: str) -> int:
-        """Lock a directory for this process until the handle is closed. Raises BlockingIOError if another process holds
-        the lock."""
+        """Acquire an exclusive lock on a directory.
+
+        Returns:
+            A handle that holds the lock until it is closed.
+
+        Raises:
+            BlockingIOError: Another process holds the lock.
+        """
 
     def is_locked_by_another(self, path: str) -> bool:
         """Return whether another process is known to have locked the directory."""
         return False
 
     def lock_holder(self, path: str) -> int | None:
-        """Return the id of the process that has locked the directory, or None if that is unknown. Takes no lock."""
+        """Return the PID of the process that holds the directory's lock, or None if unknown. Does not lock."""
         return None
 
     @abstractmethod
     def now_seconds(self) -> float:
-        """Return the time since the epoch, for names of files and their META segments."""
+        """Return seconds since the epoch, for rotated file names and META segments."""
 
     @abstractmethod
     def host_name(self) -> str:
-        """Return the name of the machine, for the META segments of files."""
+        """Return the host name, for META segments."""
 
 
 def call_after_fork(function: Callable[[], None]) -> None:
-    """Call a function in each process that is forked from this one, before anything else runs there."""
+    """Register a function to run in the child process after each fork."""
     if hasattr(os, "register_at_fork"):  # Windows cannot fork.
         os.register_at_fork(after_in_child=function)
 
 
 def _open(path: str, flags: int) -> int:
-    """Open a file even if clients have taken every file descriptor."""
+    """Open a file even if client connections have exhausted the file descriptors."""
     check_platform()
     return with_descriptor(lambda: os.open(path, flags, 0o666))
 
 
 class OsFileSystem(FileSystem):
-    """The file system of the operating system."""
+    """The `FileSystem` of the operating system."""
 
     def __init__(self) -> None:
         # The handles of the directories that this process has locked.
@@ -197,7 +224,7 @@ class OsFileSystem(FileSystem):
             written += count
 
     def fdatasync(self, handle: int) -> None:
-        if _FULL_SYNC is not None:  # macOS: fsync leaves the data in the cache of the drive
+        if _FULL_SYNC is not None:  # macOS: fsync does not flush the drive's cache
             fcntl.fcntl(handle, _FULL_SYNC)
         else:
             os.fdatasync(handle)
@@ -278,20 +305,20 @@ class OsFileSystem(FileSystem):
         except BlockingIOError:
             return True
         except OSError:
-            pass  # There is no such directory, or nobody can lock it.
+            pass  # The directory does not exist or does not support locks.
         return False
 
     def lock_holder(self, path: str) -> int | None:
-        # Trying to take the lock would disturb a peer that starts at this moment.
+        # Probing the lock could make a peer that is just starting fail.
         status = os.stat(path)
-        place = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
+        inode = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
         try:
             with open("/proc/locks", encoding="ascii") as locks:
                 lines = [line.split() for line in locks]
         except OSError:  # not on Linux
             return None
-        # "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF"; a line with "->" is a process that waits for the lock.
-        found = [words for words in lines if words[1:2] == ["FLOCK"] and words[5:6] == [place]]
+        # "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF"; a line with "->" is a waiter.
+        found = [fields for fields in lines if fields[1:2] == ["FLOCK"] and fields[5:6] == [inode]]
         return int(found[0][4]) if found else None
 
     def now_seconds(self) -> float:
@@ -301,5 +328,5 @@ class OsFileSystem(FileSystem):
         return socket.gethostname()
 
 
-#: The file system of this machine, used by default.
+#: The default file system.
 OS_FILE_SYSTEM: Final = OsFileSystem()

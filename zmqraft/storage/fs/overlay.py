@@ -1,6 +1,6 @@
-"""A file system that reads real files, but keeps all changes in memory. Tools use it to try how a log would open.
+"""A copy-on-write file system for dry runs of opening a log.
 
-No call may change the disk or disturb a peer that is running, so locking fails and syncs do nothing.
+It never modifies the disk or disturbs a running peer: locking fails and syncs do nothing.
 """
 
 from __future__ import annotations
@@ -11,39 +11,39 @@ from zmqraft.storage.fs.file_system import FileSystem
 
 
 class OverlayFileSystem(FileSystem):
-    """Shows the files of another file system, together with the changes that were made here.
+    """Reads through to another file system and keeps modifications in memory.
 
-    It supports only what opening a log needs. Making a file raises OSError (EROFS), and a renamed file disappears.
+    Supports only what opening a log needs. Creating a file raises OSError (EROFS), and a renamed file disappears.
     """
 
-    def __init__(self, real: FileSystem) -> None:
-        self._real = real
+    def __init__(self, base: FileSystem) -> None:
+        self._base = base
         self._paths: dict[int, str] = {}
-        #: The whole content of each changed file.
+        #: The full content of each modified file.
         self._changed: dict[str, bytearray] = {}
-        self._gone: set[str] = set()
+        self._removed: set[str] = set()
 
     @property
     def changed(self) -> list[str]:
-        """The paths of everything that would have been written to, renamed or removed."""
-        return sorted({*self._changed, *self._gone})
+        """The paths that would have been written, renamed or removed."""
+        return sorted({*self._changed, *self._removed})
 
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
         if create or truncate:
-            raise OSError(errno.EROFS, "the files are only examined, not changed", path)
-        if path in self._gone:
+            raise OSError(errno.EROFS, "the overlay file system is read-only", path)
+        if path in self._removed:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
-        handle = self._real.open(path)
+        handle = self._base.open(path)
         self._paths[handle] = path
         return handle
 
     def close(self, handle: int) -> None:
         del self._paths[handle]
-        self._real.close(handle)
+        self._base.close(handle)
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
         content = self._changed.get(self._paths[handle])
-        return self._real.pread(handle, size, offset) if content is None else bytes(content[offset : offset + size])
+        return self._base.pread(handle, size, offset) if content is None else bytes(content[offset : offset + size])
 
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         content = self._content(handle)
@@ -56,60 +56,60 @@ class OverlayFileSystem(FileSystem):
         del content[size:]
 
     def _content(self, handle: int) -> bytearray:
-        """Return the content of a file that is being changed."""
+        """Return the in-memory copy of a file, creating it on first write."""
         path = self._paths[handle]
         if path not in self._changed:
-            self._changed[path] = bytearray(self._real.pread(handle, self._real.size(handle), 0))
+            self._changed[path] = bytearray(self._base.pread(handle, self._base.size(handle), 0))
         return self._changed[path]
 
     def size(self, handle: int) -> int:
         content = self._changed.get(self._paths[handle])
-        return self._real.size(handle) if content is None else len(content)
+        return self._base.size(handle) if content is None else len(content)
 
     def kind(self, path: str) -> str | None:
-        return None if path in self._gone else self._real.kind(path)
+        return None if path in self._removed else self._base.kind(path)
 
     def listdir(self, path: str) -> list[str]:
-        return [name for name in self._real.listdir(path) if f"{path}/{name}" not in self._gone]
+        return [name for name in self._base.listdir(path) if f"{path}/{name}" not in self._removed]
 
     def unlink(self, path: str) -> None:
-        self._gone.add(path)
+        self._removed.add(path)
 
     def rmdir(self, path: str) -> None:
-        self._gone.add(path)
+        self._removed.add(path)
 
     def rename(self, source: str, target: str) -> None:
-        self._gone.add(source)
+        self._removed.add(source)
 
     def fdatasync(self, handle: int) -> None:
         pass
 
     def is_at(self, handle: int, path: str) -> bool:
-        return path not in self._gone and self._real.is_at(handle, path)
+        return path not in self._removed and self._base.is_at(handle, path)
 
     def free_space(self, path: str) -> tuple[int, int]:
-        return self._real.free_space(path)
+        return self._base.free_space(path)
 
     def sync_directory(self, path: str) -> None:
         pass
 
     def allocate(self, handle: int, offset: int, size: int) -> None:
-        raise OSError(errno.EROFS, "the files are only examined, not changed", self._paths[handle])
+        raise OSError(errno.EROFS, "the overlay file system is read-only", self._paths[handle])
 
     def mkdir(self, path: str) -> None:
-        raise OSError(errno.EROFS, "the files are only examined, not changed", path)
+        raise OSError(errno.EROFS, "the overlay file system is read-only", path)
 
     def link(self, source: str, target: str) -> None:
-        raise OSError(errno.EROFS, "the files are only examined, not changed", target)
+        raise OSError(errno.EROFS, "the overlay file system is read-only", target)
 
     def lock(self, path: str) -> int:
-        raise OSError(errno.EROFS, "the files are only examined, not changed", path)
+        raise OSError(errno.EROFS, "the overlay file system is read-only", path)
 
     def lock_holder(self, path: str) -> int | None:
-        return self._real.lock_holder(path)
+        return self._base.lock_holder(path)
 
     def now_seconds(self) -> float:
-        return self._real.now_seconds()
+        return self._base.now_seconds()
 
     def host_name(self) -> str:
-        return self._real.host_name()
+        return self._base.host_name()

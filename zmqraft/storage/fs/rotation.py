@@ -1,11 +1,10 @@
-"""Replace a file or directory and keep the old one under a name with the date, like ``snap-2026-11-23-025359-4920``.
+"""Replace a file or directory, keeping the old one under a timestamped name like ``snap-2026-11-23-025359-4920``.
 
-At any moment, and after a crash at any moment, the plain name of a file leads to the complete old or new content.
+Replacing a file is atomic: even after a crash, its path refers to the complete old or the complete new content.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import re
@@ -19,19 +18,19 @@ from zmqraft.storage.fs.file_system import FileSystem
 
 _log = logging.getLogger(__name__)
 
-#: The suffix of a file that is being written and will replace the one without the suffix.
+#: Suffix of a replacement file while it is being written.
 TEMPORARY_SUFFIX: Final = ".tmp"
 
-#: The errors of `link` on file systems where a file cannot have two names.
+#: Errors from `link` on file systems without hard links.
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 
 _COPY_SIZE: Final = 1 << 20
 
-_STAMP: Final = r"-\d{4}-\d{2}-\d{2}-\d{6}-\d{4}"
+_TIMESTAMP: Final = r"-\d{4}-\d{2}-\d{2}-\d{6}-\d{4}"
 
 
-def _free_name(fs: FileSystem, path: str) -> str:
-    """Return an unused path with the date (UTC), the milliseconds and one more digit. The time may be slightly late."""
+def _rotated_name(fs: FileSystem, path: str) -> str:
+    """Return an unused name with the UTC time, milliseconds and a counter digit. Collisions advance the time."""
     now_ms = int(fs.now_seconds() * 1000)
     attempt = 0
     while True:
@@ -43,23 +42,20 @@ def _free_name(fs: FileSystem, path: str) -> str:
         attempt += 1
 
 
-def old_names(fs: FileSystem, path: str, kept_max: int) -> list[str]:
-    """Return the paths of the old versions of a file or directory, except for the newest ``kept_max``.
-
-    That is none if the directory cannot be read.
-    """
-    folder, name = PurePath(path).parent, PurePath(path).name
-    pattern = re.compile(re.escape(name) + _STAMP)
+def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
+    """Return the rotated versions of a path except the newest ``kept_max``, or none if listing fails."""
+    directory, name = PurePath(path).parent, PurePath(path).name
+    pattern = re.compile(re.escape(name) + _TIMESTAMP)
     try:
-        names = [str(folder / entry) for entry in fs.listdir(str(folder)) if pattern.fullmatch(entry)]
+        names = [str(directory / entry) for entry in fs.listdir(str(directory)) if pattern.fullmatch(entry)]
     except OSError as error:
         _log.warning("cannot look for old versions of %s: %s", path, describe(error))
         return []
     return names[: max(len(names) - kept_max, 0)]
 
 
-def remove_old(fs: FileSystem, names: list[str]) -> bool:
-    """Remove files and directories. Return whether that succeeded: they merely take up room."""
+def try_remove(fs: FileSystem, names: list[str]) -> bool:
+    """Remove obsolete files and directories, and return whether that succeeded. Failure only wastes space."""
     try:
         for name in names:
             remove_tree(fs, name)
@@ -70,33 +66,34 @@ def remove_old(fs: FileSystem, names: list[str]) -> bool:
 
 
 def replace_file(fs: FileSystem, source: str, path: str, *, kept_max: int = ROTATED_FILES_MAX) -> None:
-    """Rename ``source``, which must be durable, over ``path``. Raises OSError.
+    """Rename the already durable file ``source`` over ``path``, keeping ``kept_max`` rotated versions.
 
-    The old file is kept under a rotated name, and ``kept_max`` old files in all. It gets its second name first, so that
-    ``path`` is never missing. If the file system has no hard links, the old file is not kept.
+    The old file is hard-linked to its rotated name first, so ``path`` always exists. Without hard links, the old file
+    is not kept.
+
+    Raises:
+        OSError: Linking, renaming or syncing failed.
     """
     if kept_max and fs.kind(path) is not None:
         try:
-            fs.link(path, _free_name(fs, path))
+            fs.link(path, _rotated_name(fs, path))
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
             _log.warning("%s: cannot keep the old file: %s", path, describe(error))
     fs.rename(source, path)
     fs.sync_directory(str(PurePath(path).parent))
-    remove_old(fs, old_names(fs, path, kept_max))
+    try_remove(fs, rotated_paths(fs, path, kept_max))
 
 
-def rotate_directory(fs: FileSystem, path: str) -> str:
-    """Give a directory a rotated name, durably, and return that name. Raises OSError."""
-    name = _free_name(fs, path)
-    fs.rename(path, name)
+def rotate_directory(fs: FileSystem, path: str) -> None:
+    """Durably rename a directory to a timestamped name."""
+    fs.rename(path, _rotated_name(fs, path))
     fs.sync_directory(str(PurePath(path).parent))
-    return name
 
 
 def remove_tree(fs: FileSystem, path: str) -> None:
-    """Remove a file, or a directory and everything in it. Raises OSError."""
+    """Remove a file or a directory tree."""
     if fs.kind(path) != "directory":
         fs.unlink(path)
         return
@@ -105,20 +102,16 @@ def remove_tree(fs: FileSystem, path: str) -> None:
     fs.rmdir(path)
 
 
-def backup_file(fs: FileSystem, path: str, folder: str) -> str:
-    """Copy a file into ``folder`` under a rotated name, durably, and return its new path. Raises OSError."""
-    name = _free_name(fs, str(PurePath(folder) / PurePath(path).name))
+def backup_file(fs: FileSystem, path: str, directory: str) -> str:
+    """Durably copy a file into ``directory`` under a timestamped name, and return the copy's path."""
+    name = _rotated_name(fs, str(PurePath(directory) / PurePath(path).name))
     temporary = name + TEMPORARY_SUFFIX
-    with contextlib.ExitStack() as stack:
-        source = fs.open(path)
-        stack.callback(fs.close, source)
-        target = fs.open(temporary, write=True, truncate=True)
-        stack.callback(fs.close, target)
+    with fs.opened(path) as source, fs.opened(temporary, write=True, truncate=True) as target:
         offset = 0
-        while piece := fs.pread(source, _COPY_SIZE, offset):
-            fs.pwrite(target, piece, offset)
-            offset += len(piece)
+        while chunk := fs.pread(source, _COPY_SIZE, offset):
+            fs.pwrite(target, chunk, offset)
+            offset += len(chunk)
         fs.fdatasync(target)
     fs.rename(temporary, name)
-    fs.sync_directory(folder)
+    fs.sync_directory(directory)
     return name

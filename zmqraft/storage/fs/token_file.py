@@ -1,9 +1,9 @@
-"""Token files: the segments that index files and snapshots consist of (docs/protocol.md, "Token files").
+"""The segment format of index files and snapshots (docs/protocol.md, "Token files").
 
-Each segment is a 4-byte ASCII token, a 4-byte length, the data, and zeros that pad the data to a multiple of 4. The
-header ends with a marker segment. What follows the marker is no longer made of segments.
+A segment is a 4-byte ASCII token, a 4-byte length, the data, and zero padding to a multiple of 4 bytes. A marker
+segment ends the header; the file's payload follows it.
 
-Readers skip segments with unknown tokens, so new kinds of data go into new segments.
+Readers skip unknown tokens, so the format is extended by adding segments.
 """
 
 from __future__ import annotations
@@ -17,24 +17,25 @@ import msgpack
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.file_system import FileSystem
 
-#: What to do about damaged files. An old copy is not safe while others run: it has forgotten votes, and cannot tell.
+#: Advice appended to corruption errors. Restoring a backup is unsafe while other peers run: the restored peer has lost
+#: votes and cannot detect that.
 REMEDY: Final = (
     "move the data directory away and restart the peer, which then copies the log from the others. Restore a backup "
     "only if no other peer has the data"
 )
 
 _HEAD: Final = struct.Struct("<4sI")
-#: A header with more segments counts as damaged. This bounds the time that a file of garbage can cost.
+#: A header with more segments is corrupt. This bounds the time spent parsing garbage.
 _SEGMENTS_MAX: Final = 64
-#: A longer META segment is not read.
+#: Larger META segments are ignored.
 _META_SIZE_MAX: Final = 65536
 
 
 class IncompleteHeaderError(CorruptionError):
-    """The file ends, or only zeros follow, before the segment that ends the header."""
+    """The header ends in EOF or zeros before its marker segment."""
 
 
-def damage(
+def corruption_error(
     path: str,
     problem: str,
     offset: int | None = None,
@@ -42,7 +43,7 @@ def damage(
     *,
     kind: type[CorruptionError] = CorruptionError,
 ) -> CorruptionError:
-    """Return the error for a damaged file, with what is wrong and the place: an offset in bytes, or an entry."""
+    """Build the error for a corrupt file. ``offset`` (in bytes) and ``index`` locate the problem."""
     return kind(f"{path}: {problem}; {REMEDY}", path=path, offset=offset, index=index)
 
 
@@ -54,59 +55,48 @@ class Segment(NamedTuple):
 
 
 def encode_segment(token: bytes, data: bytes | memoryview = b"") -> bytes:
-    """Return the bytes of one segment."""
+    """Encode one segment, including its padding."""
     return b"".join((_HEAD.pack(token, len(data)), data, bytes(-len(data) % 4)))
 
 
 def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: bytes) -> dict[bytes, Segment]:
-    """Return the segments of a header by token, from ``first``, which the file must begin with, to ``last``.
-
-    Raises CorruptionError, or IncompleteHeaderError if the file ends before ``last``.
-    """
+    """Parse a header from token ``first`` to token ``last`` into segments by token, or raise CorruptionError."""
     size = fs.size(handle)
     segments: dict[bytes, Segment] = {}
     offset = 0
     for _ in range(_SEGMENTS_MAX):
         head = fs.pread(handle, _HEAD.size, offset)
         if len(head) < _HEAD.size or not any(head):
-            raise damage(
-                path,
-                f"the header breaks off at offset {offset} of {size} bytes, before its segment {last.decode()}",
-                offset,
-                kind=IncompleteHeaderError,
-            )
+            problem = f"the header breaks off at offset {offset} of {size} bytes, before its segment {last.decode()}"
+            raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
         token, length = _HEAD.unpack(head)
         if not segments and token != first:
-            raise damage(path, f"begins with {token!r} where {first!r} is expected", 0)
+            raise corruption_error(path, f"begins with {token!r} where {first!r} is expected", 0)
         data_offset = offset + _HEAD.size
         if token == last:
             segments[token] = Segment(data_offset, length)
             return segments
         if data_offset + length > size:
-            raise damage(
-                path,
-                f"segment {token!r} at offset {offset} has {length} bytes; the file ends at {size}",
-                offset,
-                kind=IncompleteHeaderError,
-            )
-        # If a token occurs twice, the first one counts.
+            problem = f"segment {token!r} at offset {offset} has {length} bytes; the file ends at {size}"
+            raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
+        # If a token occurs twice, the first one wins.
         segments.setdefault(token, Segment(data_offset, length))
         offset = data_offset + length + -length % 4
-    raise damage(path, f"no segment {last!r} among the first {_SEGMENTS_MAX}", offset)
+    raise corruption_error(path, f"no segment {last!r} among the first {_SEGMENTS_MAX}", offset)
 
 
 def iso_date(seconds: float) -> str:
-    """Format a time since the epoch as JavaScript does: UTC, with milliseconds and Z."""
+    """Format seconds since the epoch like JavaScript's ``toISOString``."""
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def encode_meta(fs: FileSystem) -> bytes:
-    """Return a META segment: when and where the file was made."""
+    """Encode a META segment with the creation time and host name."""
     return encode_segment(b"META", msgpack.packb({"created": iso_date(fs.now_seconds()), "hostname": fs.host_name()}))
 
 
 def read_meta(fs: FileSystem, handle: int, segments: dict[bytes, Segment]) -> dict[str, Any]:
-    """Return the META map, or an empty one if it is missing or unreadable, since nothing depends on it."""
+    """Return the META map. It is informational, so a missing or unreadable one yields an empty map."""
     segment = segments.get(b"META")
     if segment is None or segment.length > _META_SIZE_MAX:
         return {}

@@ -1,32 +1,29 @@
-"""The log of a peer on disk: index files of fixed capacity in a tree of directories, and a snapshot below them.
+"""The on-disk log: a directory tree of fixed-capacity index files, preceded by a snapshot.
 
-The log opens again after a crash at any moment, because every change follows an order:
+The log recovers from a crash at any point, because every operation orders its writes:
 
-- **Append.** `append` writes the data of the entries, then their checksums, then their offsets. `sync` makes them
-  durable with one fdatasync. If a crash comes before that, the checksums tell what is lost (see `torn_tail`).
-- **Next file.** Only the newest file can have unsynced entries. It is synced, and then marked as closed, before the
-  next one is made. The next one's header, name and directories are durable before its first entry is written.
-- **Room.** The newest file is allocated ahead of the entries, so that a sync does not have to write the file's size.
-- **Preparation.** `prepare` makes the next file ahead of time and allocates more of the newest one, perhaps in another
-  thread. The next file has another name until it is needed, and is then renamed into place.
-- **Truncation.** `truncate_after` removes entries from the end, durably. It empties the newest file first, and cuts the
-  file with the new last entry last. Only then does it unlink the emptied files, newest first. So a crash in between
-  leaves a longer log, but never a gap.
-- **Compaction.** The new snapshot is written next to the old one and renamed over it, durably. Only then does the first
-  index move up. `begin_prune` then unlinks the files below it, oldest first. If the snapshot lacks their request ids,
-  they stay until these are forgotten.
-- **A leader's snapshot** is also written next to the old one and renamed over it. If the log does not contain the
-  snapshot's last entry, the log directory is renamed, and an empty log takes its place. After a crash in between, the
-  log ends below the snapshot or has another term at its index, and opening the log finishes the replacement (see
-  `log_opening`).
-- **Failure.** After a failed write or sync, nothing is written any more, and nothing is tried again. `failure` has the
-  reason.
+- **Append.** `FileLog.append` writes the entries, then their checksums, then their offsets. `FileLog.sync` makes them
+  durable with one fdatasync. If a crash comes first, the checksums show what was lost (see ``torn_tail``).
+- **Rollover.** Only the newest file can have unsynced entries. It is synced and marked closed before the next one is
+  added. The next file's header, name and directories are durable before its first entry is written.
+- **Preallocation.** The newest file is allocated ahead of the entries, so a sync need not update the file size.
+  `FileLog.prepare` extends that allocation and creates a spare next file, possibly in another thread. The spare is
+  renamed into place when needed.
+- **Truncation.** `FileLog.truncate_after` durably empties files from the newest backward, ending with the file that
+  holds the new last entry. Only then does it unlink the emptied files, newest first. A crash leaves a longer log, but
+  never a gap.
+- **Compaction.** The new snapshot is durably renamed over the old one before the first index advances.
+  `FileLog.begin_prune` then unlinks obsolete files, oldest first. If the snapshot lacks their request ids, they are
+  kept until those expire.
+- **Snapshot installation.** A leader's snapshot is also renamed over the old one. If the log does not contain the
+  snapshot's last entry, the log directory is archived and replaced with an empty log. After a crash in between, the log
+  ends before the snapshot or conflicts with its term, and opening the log completes the replacement (see ``opening``).
+- **Failure.** After a failed write or sync, nothing is written or retried. ``failure`` holds the cause.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 from bisect import bisect_right
 from collections import OrderedDict
@@ -47,29 +44,25 @@ from zmqraft.constants import (
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.fs.data_directory import DiskSpace
-from zmqraft.storage.fs.failure import explained
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
-from zmqraft.storage.fs.rotation import old_names, remove_old
+from zmqraft.storage.fs.rotation import rotated_paths, try_remove
 from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.indexed_log import IndexedLog, ReceiverBase
-from zmqraft.storage.log.opening import LogContents, capacity_at, give_way, log_capacity, open_log
-from zmqraft.storage.log.snapshots import LogSnapshots, own_file
+from zmqraft.storage.log.opening import LogContents, capacity_at, discard_log, log_capacity, open_log
+from zmqraft.storage.log.snapshots import LogSnapshots, as_snapshot_file
 from zmqraft.storage.log.tail_cache import TAIL_CACHE_SIZE_MAX, TailCache
 from zmqraft.storage.log.torn_tail import Findings
 from zmqraft.storage.request_index import RequestIndex
 
-__all__ = ["FileLog"]
-
-_log = logging.getLogger(__name__)
-
 #: At most this many index files are open at once.
 _OPEN_FILES_MAX: Final = 64
-#: Files are allocated ahead in steps of this many bytes. If an append has to wait for it, it is only a quarter.
+#: Preallocation step in bytes. An append that has to allocate synchronously uses a quarter of it.
 _ALLOCATION_SIZE: Final = 4 << 20
-#: Zeros are written into the next file if the average batch in the file before was smaller than this. They make its
-#: syncs up to three times as fast. If each sync writes more, the disk is busy anyway.
+#: The spare file is zero-filled if the average batch in the current file is smaller than this, which makes syncs up to
+#: three times as fast. With larger batches, the disk is busy anyway.
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
 
 
@@ -87,10 +80,9 @@ class _Limits(NamedTuple):
 
 
 class FileLog(IndexedLog):
-    """The log on disk. Use `FileLog.open` to get one.
+    """A log on disk. Create it with `open`.
 
-    Only one thread may use it at a time. Exceptions are `prepare`, `find_snapshot`, and the functions that the
-    ``begin_...`` methods return.
+    It is not thread-safe, except for `prepare`, `find_snapshot`, and the callbacks returned by the ``begin_*`` methods.
     """
 
     _indexes: LogContents
@@ -103,7 +95,6 @@ class FileLog(IndexedLog):
         snapshots: LogSnapshots,
         limits: _Limits,
     ) -> None:
-        """Use `open` instead."""
         super().__init__(f"the log {directory.path}", contents, snapshot, contents.last_index)
         self._directory = directory
         self._space = DiskSpace(directory.fs, directory.path)
@@ -115,19 +106,19 @@ class FileLog(IndexedLog):
         # Held from `begin_sync` until the sync has returned.
         self._syncing = threading.Lock()
         self._tail = TailCache(limits.tail_cache_size_max)
-        # Open files except for the newest, in the order of their last use.
+        # LRU list of open files, excluding the newest.
         self._recent: OrderedDict[int, IndexFile] = OrderedDict()
         self._closed = False
-        # Whether removing an old log has failed, so that it is not tried again and again.
-        self._keeps_old_logs = False
-        # The next file, made ahead. After a truncation, or if a file was started early, it may belong further behind.
+        # Set when removing an archived log has failed, to avoid retrying forever.
+        self._cleanup_failed = False
+        # The preallocated next file. After a truncation or an early rollover, it may start at too high an index.
         self._spare: IndexFile | None = None
         # The number of writes to the newest file.
         self._batch_count = 0
-        # Held while files are made, allocated, added, removed or cut.
+        # Held while files are created, allocated, added, removed or truncated.
         self._files_lock = threading.Lock()
-        # Whether the peer waits for that lock, so that `prepare` gives it back soon; see `_locked_files`.
-        self._awaits_files = False
+        # Set while the writer waits for that lock, so that `prepare` releases it early; see `_locked_files`.
+        self._files_contended = False
         # Held while unneeded files are removed, and while a snapshot replaces the log.
         self._removing = threading.Lock()
 
@@ -148,32 +139,41 @@ class FileLog(IndexedLog):
         must_exist: bool = False,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> FileLog:
-        """Open the log in the directory ``path`` and its snapshot, or make them. Everything in them is then durable.
+        """Open or create a log and its snapshot, recovering from a crash if necessary.
 
-        - ``capacity``: entries per file, a power of two. An existing log keeps its own capacity.
-        - ``request_id_ttl``: how long request ids are remembered, in milliseconds, by the times in the ids. None means
-          forever. If there are more than ``request_id_cache_max``, they are forgotten earlier.
-        - ``data_size_max``: the entries in one file have fewer bytes than this.
-        - ``open_files_max``: how many index files may be open at once.
-        - ``tail_cache_size_max``: about how many bytes of memory the newest entries may use.
-        - ``allocation_size``: the newest file is allocated ahead in steps of this many bytes. With 0, files grow as
-          they are written.
-        - ``old_snapshots_max``: how many replaced snapshots are kept, and how many replaced logs.
-        - ``must_exist``: do not make a new log.
+        Args:
+            path: The log directory.
+            snapshot_path: The snapshot file.
+            capacity: Entries per index file, a power of two. An existing log keeps its own capacity.
+            request_id_ttl: Retention of request ids in milliseconds, measured by their timestamps. None keeps them
+                forever.
+            request_id_cache_max: Above this many request ids, the oldest are evicted early. None means no limit.
+            data_size_max: Exclusive upper bound on the total size of the entries in one file, in bytes.
+            open_files_max: Maximum number of open index files.
+            tail_cache_size_max: Approximate memory limit of the cache of recent entries, in bytes.
+            allocation_size: Preallocation step in bytes. 0 disables preallocation.
+            old_snapshots_max: Number of replaced snapshots to keep, and of replaced logs.
+            must_exist: Fail instead of creating a new log.
+            fs: The file system to use.
 
-        Raises ConfigurationError if the capacity is invalid, a log that must exist does not, or a running peer uses the
-        log; CorruptionError if files are damaged; and StorageError if files cannot be opened, read or made.
+        Returns:
+            The open log. Everything in it is durable.
+
+        Raises:
+            ConfigurationError: The capacity is invalid, a required log is missing, or a running peer uses the log.
+            CorruptionError: A file is corrupt.
+            StorageError: A file cannot be opened, read or created.
         """
         if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or capacity & (capacity - 1):
             raise ConfigurationError(
                 f"the capacity of index files must be a power of two up to {INDEX_FILE_CAPACITY_MAX}, not {capacity}"
             )
-        # Opening a log repairs what looks unfinished. In the log of a running peer, that would destroy entries.
+        # Opening runs crash recovery, which would destroy the in-flight entries of a running peer.
         if fs.is_locked_by_another(str(PurePath(path).parent)):
-            raise ConfigurationError(f"the log {path} is in use by another process; stop that one, or open a copy")
+            raise ConfigurationError(f"the log {path} is in use by another process; stop it, or open a copy")
         directory = LogDirectory(fs, str(PurePath(path)))
         snapshots = LogSnapshots(fs, snapshot_path, old_snapshots_max)
-        with explained(f"open the log {directory.path}"), contextlib.ExitStack() as stack:
+        with wrap_os_errors(f"open the log {directory.path}"), contextlib.ExitStack() as stack:
             if must_exist:
                 directory.check_exists()
             snapshot = snapshots.open()
@@ -184,7 +184,7 @@ class FileLog(IndexedLog):
             if not contents.files:
                 first_index = snapshot.index + 1
                 contents.files.append(directory.create_file(first_index, capacity_at(first_index, capacity)))
-            directory.end_replacing()
+            directory.finish_replacement()
             newest = contents.files[-1]
             newest.fill(newest.data_size + allocation_size // 4)
             stack.pop_all()
@@ -202,7 +202,7 @@ class FileLog(IndexedLog):
 
     @property
     def capacity(self) -> int:
-        """The capacity of an index file that starts at a multiple of it. Other files have less."""
+        """Entries per index file. A file that does not start at a multiple of this holds fewer."""
         return self._limits.capacity
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
@@ -212,13 +212,12 @@ class FileLog(IndexedLog):
         if cached is not None:
             return cached
         file = self._files[self._position_of(first)]
-        with explained(f"read {file.path}"):
-            self._use(file)
+        with wrap_os_errors(f"read {file.path}"):
+            self._touch(file)
             return file.read(first, min(last, file.last_index), size_max)
 
     def index_files(self) -> list[tuple[str, int, int]]:
-        """Return ``(path, first index, last index)`` of every file, including those below the first index, which are
-        kept for their request ids."""
+        """Return ``(path, first index, last index)`` of every file, including compacted ones not yet pruned."""
         return [(file.path, file.first_index, file.last_index) for file in self._files]
 
     # --- writing --------------------------------------------------------------------------------------------------
@@ -229,15 +228,15 @@ class FileLog(IndexedLog):
             return
         if batch.size >= self._limits.data_size_max:
             self._check_entry_sizes(batch)
-        # This does the same as `writing`, and so does `sync`, but without its calls, which would delay every update.
+        # Inlines `writing` to keep its call overhead off the write path, as does `sync`.
         try:
             self._write(batch)
-            self._indexes.note(batch, runs)
+            self._indexes.add(batch, runs)
             self._tail.append(batch)
         except BaseException as error:
             self.write_failed(f"append entries {batch.first_index} to {batch.last_index}", error)
             raise
-        # What readers see. An append that fails halfway does not change it.
+        # Updated last, so that readers never see a partial append.
         self._last_index = batch.last_index
 
     def _check_entry_sizes(self, batch: EntryBatch) -> None:
@@ -250,8 +249,8 @@ class FileLog(IndexedLog):
     def _write(self, batch: EntryBatch) -> None:
         while len(batch):
             file = self._files[-1]
-            room = self._limits.data_size_max - file.data_size - 1
-            count = min(file.capacity - file.count, batch.count_within(room))
+            available = self._limits.data_size_max - file.data_size - 1
+            count = min(file.capacity - file.count, batch.count_within(available))
             if count == 0:
                 self._start_file(batch.first_index)
                 continue
@@ -268,7 +267,7 @@ class FileLog(IndexedLog):
             batch = batch.slice(batch.first_index + count, batch.last_index)
 
     def _mark(self) -> int:
-        """Return the mark for the first entry after a sync; see `checksum_segment`."""
+        """Return the mark for the first entry of a sync group; see ``checksum_segment``."""
         if self._syncing.locked():
             return MARK_SYNCING
         # If the last sync has failed, it set `failure` before it released the lock.
@@ -276,7 +275,7 @@ class FileLog(IndexedLog):
         return MARK_DURABLE
 
     def _start_file(self, first_index: int) -> None:
-        """Make the newest file durable, then add the next one."""
+        """Sync and close the newest file, then roll over to the next one."""
         self._batch_count = 0
         self._wait_for_sync()
         self._sync_newest()
@@ -287,7 +286,7 @@ class FileLog(IndexedLog):
                 file, self._spare = self._spare, None
                 # Add it first, so that it is closed with the others if anything fails.
                 self._files.append(file)
-                self._directory.place_spare(file)
+                self._directory.install_spare(file)
             else:
                 capacity = capacity_at(first_index, self._limits.capacity)
                 self._files.append(self._directory.create_file(first_index, capacity))
@@ -295,38 +294,38 @@ class FileLog(IndexedLog):
 
     @contextlib.contextmanager
     def _locked_files(self) -> Iterator[None]:
-        """Hold `_files_lock`, without waiting until `prepare` has filled a whole file with zeros."""
-        self._awaits_files = True
+        """Acquire `_files_lock`, interrupting a `prepare` that is zero-filling a file."""
+        self._files_contended = True
         with self._files_lock:
-            self._awaits_files = False
+            self._files_contended = False
             yield
 
     @property
     def needs_preparation(self) -> bool:
-        return (self._wants_room or self._wants_spare) and self.failure is None
+        return (self._needs_allocation or self._needs_spare) and self.failure is None
 
     @property
-    def _wants_spare(self) -> bool:
+    def _needs_spare(self) -> bool:
         newest, spare = self._files[-1], self._spare
         return 2 * newest.count > newest.capacity and (spare is None or spare.first_index != newest.next_file_index)
 
     @property
-    def _wants_room(self) -> bool:
-        """Whether little of the allocated room is left, and less than the rest of the file will probably need."""
+    def _needs_allocation(self) -> bool:
+        """Whether the preallocated space is low, and less than the rest of the file is expected to need."""
         newest = self._files[-1]
         allocated, count = newest.allocated, newest.count
-        room = allocated - newest.data_size
-        if 4 * room >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
+        available = allocated - newest.data_size
+        if 4 * available >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
             return False
-        return room * count < (newest.capacity - count) * newest.data_size
+        return available * count < (newest.capacity - count) * newest.data_size
 
     def prepare(self) -> None:
         with self._files_lock:
             newest, limits = self._files[-1], self._limits
-            if self.failure is None and self._wants_room:
+            if self.failure is None and self._needs_allocation:
                 with self.writing(f"allocate {newest.path}"):
                     newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
-            if self.failure is None and self._wants_spare:
+            if self.failure is None and self._needs_spare:
                 first_index = newest.next_file_index
                 with self.writing(f"make the file for entry {first_index} ahead"):
                     self._close_spare()
@@ -334,9 +333,8 @@ class FileLog(IndexedLog):
                     # The next file will probably have about as much data as this one.
                     size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
                     size = min(size, 4 * limits.allocation_size, limits.data_size_max)
-                    is_filled = newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count
-                    if is_filled:
-                        self._spare.fill(size, lambda: self._awaits_files)
+                    if newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count:
+                        self._spare.fill(size, lambda: self._files_contended)
                     else:
                         self._spare.allocate(size)
 
@@ -351,12 +349,12 @@ class FileLog(IndexedLog):
         self._wait_for_sync()
         with self.writing(f"truncate after entry {index}"):
             with self._locked_files():
-                self._cut_files(index)
+                self._truncate_files(index)
             self._indexes.truncate_after(index)
             self._tail.truncate_after(index)
         self._last_index = index
 
-    def _cut_files(self, index: int) -> None:
+    def _truncate_files(self, index: int) -> None:
         files = self._files
         # The file with the new last entry. If no entry is left, the first file, which is then empty.
         newest = max(self._position_of(index), 0)
@@ -410,15 +408,17 @@ class FileLog(IndexedLog):
 
     def shortage(self) -> str | None:
         with self.writing("look at the disk"):
-            # Checked here, too, so that a peer notices it even if it has nothing to write.
+            # Also checked here, so that an idle peer detects a deleted log.
             self._check_in_place()
             return self._space.shortage()
 
     def _check_in_place(self) -> None:
-        """Raise FileNotFoundError if the log was deleted or replaced. One file is not enough: the newest one may have
-        been made after the deletion, in new directories."""
+        """Raise FileNotFoundError if the log was deleted or replaced.
+
+        Checks two files, because the newest may have been created after the deletion, in new directories.
+        """
         for file in self._files[-2:]:
-            self._use(file)
+            self._touch(file)
             file.check_in_place()
 
     # --- compaction -----------------------------------------------------------------------------------------------
@@ -432,8 +432,8 @@ class FileLog(IndexedLog):
             if first <= file.first_index and file.last_index <= last:
                 size += file.data_size
             else:
-                with explained(f"read {file.path}"):
-                    self._use(file)
+                with wrap_os_errors(f"read {file.path}"):
+                    self._touch(file)
                     after = file.file_offset(min(last, file.last_index) + 1)
                     size += after - file.file_offset(max(first, file.first_index))
         return size
@@ -443,23 +443,22 @@ class FileLog(IndexedLog):
 
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         self._check_compaction(snapshot)
-        own_file(snapshot)
-        return lambda: self._place(snapshot)
+        as_snapshot_file(snapshot)
+        return lambda: self._activate(snapshot)
 
-    def _place(self, snapshot: SnapshotBase) -> None:
+    def _activate(self, snapshot: SnapshotBase) -> None:
         with self.writing(f"install the snapshot of entry {snapshot.index}"):
-            self._snapshots.place(snapshot)
+            self._snapshots.activate(snapshot)
 
     def compact(self, snapshot: SnapshotBase) -> None:
         self._check_compaction(snapshot)
-        # The one before is not closed, since it may still be read. Its file is closed when the last reference to the
-        # object is gone.
+        # The previous snapshot may still have readers. Its file is closed when it is garbage-collected.
         self._snapshot = snapshot
 
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
         self.check_writable()
         fs = self._directory.fs
-        old_logs = [] if self._keeps_old_logs else old_names(fs, self.path, self._snapshots.kept_max)
+        old_logs = [] if self._cleanup_failed else rotated_paths(fs, self.path, self._snapshots.kept_max)
         paths = [] if keep_files is None else self.removable_files()
         paths = paths[: max(len(paths) - (keep_files or 0), 0)]
         if not paths and not old_logs:
@@ -473,9 +472,9 @@ class FileLog(IndexedLog):
             file.close()
 
         def remove() -> None:
-            self._keeps_old_logs = self._keeps_old_logs or not remove_old(fs, old_logs)
+            self._cleanup_failed = self._cleanup_failed or not try_remove(fs, old_logs)
             with self._removing:
-                # Otherwise a snapshot has replaced the log, and its directory has another name.
+                # Otherwise a snapshot has replaced the log, and its directory was archived.
                 if self._files is files:
                     with self.writing("remove files that are no longer needed"):
                         self._directory.remove_files(paths)
@@ -483,9 +482,12 @@ class FileLog(IndexedLog):
         return remove
 
     def removable_files(self) -> list[str]:
-        """Return the paths of the files that nobody needs, oldest first.
+        """List the index files that can be pruned.
 
-        The snapshot has replaced all their entries. Their request ids are in the snapshot, too, or they are forgotten.
+        The snapshot covers all their entries, and their request ids are either in the snapshot or expired.
+
+        Returns:
+            Their paths, oldest first.
         """
         last = self._snapshot.index
         if self.lacks_request_ids:
@@ -493,9 +495,9 @@ class FileLog(IndexedLog):
         return [file.path for file in self._files[:-1] if file.last_index <= last]
 
     def find_snapshot(self) -> SnapshotBase | None:
-        return self._snapshots.find_waiting()
+        return self._snapshots.find_pending()
 
-    # --- a leader's snapshot --------------------------------------------------------------------------------------
+    # --- snapshot installation ----------------------------------------------------------------------------------------
 
     def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
         self._check_open()
@@ -503,46 +505,46 @@ class FileLog(IndexedLog):
 
     def install(self, snapshot: SnapshotBase) -> None:
         self._check_received(snapshot)
-        # If a crash follows, opening the log compares the snapshot with it. So nothing of the log may be missing then.
+        # Crash recovery compares the snapshot with the log, so the whole log must be durable first.
         self.sync()
-        self._place(snapshot)
+        self._activate(snapshot)
         if self.term_at(snapshot.index) != snapshot.term:
             with (
                 self.writing(f"start a new log after the snapshot of entry {snapshot.index}"),
                 self._removing,
                 self._locked_files(),
             ):
-                self._give_way(snapshot)
+                self._reset(snapshot)
         self._snapshot = snapshot
 
-    def _give_way(self, snapshot: SnapshotBase) -> None:
-        """Replace this log by an empty one. After a crash in between, `open_log` does the same."""
+    def _reset(self, snapshot: SnapshotBase) -> None:
+        """Replace this log with an empty one. After a crash, `open_log` completes the replacement."""
         self._close_spare()
         self._directory.remove_spare()
         self._recent.clear()
         self._tail.truncate_after(-1)
         self._dirty = False
         self._batch_count = 0
-        contents = give_way(self._directory, self._indexes, snapshot, Findings())
+        contents = discard_log(self._directory, self._indexes, snapshot, Findings())
         first_index = snapshot.index + 1
         contents.files.append(self._directory.create_file(first_index, capacity_at(first_index, self._limits.capacity)))
-        self._directory.end_replacing()
+        self._directory.finish_replacement()
         self._indexes, self._files = contents, contents.files
         self._last_index = snapshot.index
 
     def close(self) -> None:
-        """Release the files, without a sync. Whatever was not synced is left as a crash would leave it."""
+        """Close the files without syncing. Unsynced entries may be lost, as in a crash."""
         if self._closed:
             return
         self._closed = True
         with self._syncing, self._locked_files():
             if self.failure is None and not self._dirty:
-                # If this fails, the file is left as after a crash.
+                # On failure, the next open recovers the file as after a crash.
                 with contextlib.suppress(OSError):
                     self._files[-1].finish()
             if self._spare is not None:
                 self._close_spare()
-                # If this fails, the file stays, which does no harm.
+                # A leftover spare file is harmless.
                 with contextlib.suppress(OSError):
                     self._directory.remove_spare()
             self.fail(StorageError("it is closed"))
@@ -560,8 +562,8 @@ class FileLog(IndexedLog):
         """Return the position of the file for an index, or -1 if the index is before the first file."""
         return bisect_right(self._files, index, key=_FIRST_INDEX) - 1
 
-    def _use(self, file: IndexFile) -> None:
-        """Note that a file is used. If too many are open, release the one that was not used for the longest time."""
+    def _touch(self, file: IndexFile) -> None:
+        """Mark a file as recently used, and release the least recently used one if too many are open."""
         if file is self._files[-1]:
             return
         self._recent[file.first_index] = file

@@ -1,21 +1,20 @@
-"""One file of the log: a table with the end offset of each entry, then the entries themselves.
+"""One file of the log: a table of end offsets, followed by the entries.
 
-On disk (docs/protocol.md, "Index files"; integers least significant byte first)::
+On disk (docs/protocol.md, "Index files"; integers are little-endian)::
 
     RLOG  16 + 4 x capacity bytes: version 1, capacity, first index (8 bytes), then 4 bytes for each entry:
-          the offset of its end, counted from the start of the data; 0 if there is no entry
+          its end offset from the start of the data, or 0 if there is no entry
     META  MessagePack map: created, hostname
-    CRCS  our checksums of the entries, see `checksum_segment`; not in files that zmq-raft or an early version made
-    ...   segments that this version does not know
-    ITMZ  length 0; the entries follow, one after the other. While the file is in use, zeros follow the last entry, as
-          far as the file is allocated. A closed file ends with its last entry.
+    CRCS  entry checksums, see checksum_segment.py; absent in files from zmq-raft or early zmqraft versions
+    ...   unknown segments
+    ITMZ  length 0; the entries follow back to back. In an open file, preallocated zeros follow the last entry.
+          A closed file ends with its last entry.
 
-An entry exists if neither its offset nor any offset before it is 0. So an append writes the data first, then the
-checksums, then the table. Nothing is durable before `IndexFile.sync`. One sync is enough for all three, because the
-checksums show what a crash has lost.
+An entry exists if its offset and all earlier offsets are nonzero. An append therefore writes the data, then the
+checksums, then the table. One `IndexFile.sync` covers all three, because the checksums show what a crash lost.
 
-Nothing may be left behind the last entry when the next one is written there: old bytes and checksums are removed
-first, durably. So whatever a crash loses of a write reads as zeros, and never as older data.
+Stale bytes and checksums after the last entry are durably cleared before anything is appended, so a lost write always
+reads as zeros and never as older data.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from zmqraft.storage.checksums import checksum_bytes, count_matching
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.token_file import (
     IncompleteHeaderError,
-    damage,
+    corruption_error,
     encode_meta,
     encode_segment,
     read_meta,
@@ -51,7 +50,7 @@ from zmqraft.storage.log.checksum_segment import (
     FileState,
     Record,
     decode_record,
-    is_begun,
+    is_partial_checksum,
 )
 
 INDEX_FILE_SUFFIX: Final = ".rlog"
@@ -64,15 +63,15 @@ _HEAD: Final = struct.Struct("<4sIIIQ")
 #: Where the table of offsets begins in every index file.
 TABLE_OFFSET: Final = _HEAD.size
 _SLOT_SIZE: Final = 4
-#: Entries are read in pieces of this size: few calls, but little memory.
+#: Read size in bytes, a trade-off between system calls and memory.
 _READ_SIZE: Final = 1 << 20
-#: Zeros are written in pieces of this size, because each piece delays the syncs of other files.
+#: Write size for zero-filling, in bytes. Each write delays the syncs of other files.
 _FILL_SIZE: Final = 256 << 10
 #: The value of `IndexFile.allocated` for a file that grows as it is written.
 _UNBOUNDED: Final = 1 << 62
-#: The value of `IndexFile.allocated` after a partial allocation that the next call of `IndexFile.allocate` gives back.
-_TO_GIVE_BACK: Final = -1
-#: Errors of a disk that is full or cannot allocate. Files then grow as they are written.
+#: The value of `IndexFile.allocated` after a partial allocation, which the next `IndexFile.allocate` releases.
+_RELEASE_PENDING: Final = -1
+#: Errors meaning that the disk is full or cannot preallocate. Files then grow as they are written.
 _NO_ALLOCATION: Final = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 )
@@ -85,7 +84,7 @@ def index_file_name(first_index: int) -> str:
 
 
 class Part(NamedTuple):
-    """Consecutive entries of an index file, or the error about a damaged one."""
+    """A run of consecutive entries, or the error for a corrupt entry."""
 
     found: EntryBatch | CorruptionError
     #: None if the entries match their checksums. Otherwise the stored checksum, which is 0 if there is none.
@@ -93,15 +92,26 @@ class Part(NamedTuple):
 
 
 class IndexFile:
-    """An index file on disk. Use `create` or `open` to get one.
+    """One file of a `FileLog`. Create it with `create` or `open`.
 
-    `release` closes the file and frees its table. Both are loaded again when they are needed.
+    A *position* is an entry's index minus ``first_index``. Methods that perform I/O may raise `OSError`.
 
-    Always: ``first_index - 1 <= last_index < next_file_index`` and ``count <= capacity``.
+    Attributes:
+        path: The file's current path.
+        first_index: Index of the first entry that is, or will be, in the file.
+        capacity: Number of entries that fit in the offset table.
+        count: Number of entries stored.
+        data_offset: Start of the entries, in bytes from the start of the file.
+        data_size: Total size of the entries in bytes.
+        allocated: Preallocated bytes of data. Call `allocate` before writing more.
+        meta: The META map, with the keys ``created`` and ``hostname``.
+        record: The state record that zmqraft wrote last, or None if the file has no checksums.
+        leftover_count: Number of nonzero offsets after the last entry, left by an interrupted truncation.
+        unordered_end: The offset after the last entry's if it is out of order (perhaps partially written), or None.
+        table_error: The error for ``unordered_end``, unless a crash explains it.
     """
 
     def __init__(self, fs: FileSystem, path: str, handle: int, writable: bool = True) -> None:
-        """Use `create` or `open` instead."""
         self._fs = fs
         self.path = path
         self._handle: int | None = handle
@@ -109,40 +119,34 @@ class IndexFile:
         segments = read_segments(fs, handle, path, _RLOG, _ITMZ)
         head = fs.pread(handle, _HEAD.size, 0)
         if len(head) < _HEAD.size:
-            raise damage(path, f"the header breaks off at offset {len(head)}", len(head), kind=IncompleteHeaderError)
+            raise corruption_error(
+                path, f"the header breaks off at offset {len(head)}", len(head), kind=IncompleteHeaderError
+            )
         _, length, version, capacity, first_index = _HEAD.unpack(head)
         if version != _VERSION:
-            raise damage(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
+            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
         if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or length != 16 + _SLOT_SIZE * capacity:
-            raise damage(path, f"capacity {capacity} at offset 12 contradicts the length {length} at offset 4", 12)
+            raise corruption_error(
+                path, f"capacity {capacity} at offset 12 contradicts the length {length} at offset 4", 12
+            )
         if not 1 <= first_index <= INTEGER_MAX - capacity:
-            raise damage(path, f"first index {first_index} at offset 16 is out of range", 16)
-        #: The index of the first entry that is, or will be, in the file.
+            raise corruption_error(path, f"first index {first_index} at offset 16 is out of range", 16)
         self.first_index: int = first_index
-        #: The number of entries that fit into the table.
         self.capacity: int = capacity
-        #: Where the entries begin, in bytes from the start of the file.
         self.data_offset = segments[_ITMZ].offset
         self.meta = read_meta(fs, handle, segments)
         # Where the checksums begin in the file; 0 if it has none.
         self._slots_offset = 0
-        #: The last record that we wrote about the file; None if the file has no checksums.
         self.record: Record | None = None
         checksums = segments.get(CRCS)
         if checksums is not None and checksums.length == RECORD_SIZE + _SLOT_SIZE * capacity:
             self._slots_offset = checksums.offset + RECORD_SIZE
             self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
-        #: How many bytes of data the file has room for. Call `allocate` before writing more.
         self.allocated = _UNBOUNDED
-        #: The number of entries stored.
         self.count = 0
-        #: The size of these entries in bytes.
         self.data_size = 0
-        #: How many offsets behind the first 0 are not 0. An unfinished truncation leaves them.
         self.leftover_count = 0
-        #: The offset that follows the last entry's but is not higher. Perhaps only a part of it was written.
         self.unordered_end: int | None = None
-        #: What is wrong with that offset, unless a crash explains it.
         self.table_error: CorruptionError | None = None
         self._ends: array[int] | None = None
         self._read_table()
@@ -151,9 +155,20 @@ class IndexFile:
 
     @classmethod
     def create(cls, path: str, first_index: int, capacity: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> IndexFile:
-        """Write a new, empty file and sync its content. The caller has to sync the directory.
+        """Create an empty index file and sync its content. The caller must sync the directory.
 
-        Raises FileExistsError if the file exists, OSError.
+        Args:
+            path: The file to create.
+            first_index: Index of its first entry.
+            capacity: Number of entries that it can hold.
+            fs: The file system to use.
+
+        Returns:
+            The file, open for writing.
+
+        Raises:
+            ValueError: ``first_index`` or ``capacity`` is out of range.
+            FileExistsError: The file exists.
         """
         if not (1 <= capacity <= INDEX_FILE_CAPACITY_MAX and 1 <= first_index <= INTEGER_MAX):
             raise ValueError(f"{path}: an index file cannot have first index {first_index} and capacity {capacity}")
@@ -175,11 +190,19 @@ class IndexFile:
     def open(
         cls, path: str, *, fs: FileSystem = OS_FILE_SYSTEM, writable: bool = True, tolerant: bool = False
     ) -> IndexFile:
-        """Open a file and check its header and table, but not its entries.
+        """Open an index file and validate its header and offset table, but not its entries.
 
-        If the offsets in the table do not rise, ``tolerant`` lets the entries end there and puts the error into
-        `table_error` instead of raising it. Raises CorruptionError, or IncompleteHeaderError if the header was not
-        written completely; OSError.
+        Args:
+            path: The file to open.
+            fs: The file system to use.
+            writable: Whether to open it for writing.
+            tolerant: End the entries at an out-of-order offset and set ``table_error`` instead of raising.
+
+        Returns:
+            The open file.
+
+        Raises:
+            CorruptionError: The header or the table is incomplete or corrupt.
         """
         handle = fs.open(path, write=writable)
         try:
@@ -192,7 +215,7 @@ class IndexFile:
         return file
 
     def read_table(self) -> array[int]:
-        """Return the whole table as it is on disk. Raises OSError."""
+        """Read the whole offset table from disk."""
         return table_of(self._fs.pread(self.handle, _SLOT_SIZE * self.capacity, TABLE_OFFSET))
 
     def _read_table(self) -> None:
@@ -201,7 +224,7 @@ class IndexFile:
         ends = table[:count]
         if not all(map(lt, ends, ends[1:])):
             position = next(p for p in range(1, count) if ends[p - 1] >= ends[p])
-            if not (self.may_be_torn and (position == count - 1 or self.was_being_cut_at(position))):
+            if not (self.may_be_torn and (position == count - 1 or self.was_truncating_at(position))):
                 self.table_error = self.unordered_error(position, ends[position], ends[position - 1])
             self.unordered_end = ends[position]
             del ends[position:]
@@ -211,14 +234,10 @@ class IndexFile:
         self.leftover_count = len(table) - self.count - table[self.count :].count(0)
 
     def unordered_error(self, position: int, end: int, before: int) -> CorruptionError:
-        """Return the error for an offset that is not higher than the one before it."""
+        """Build the error for an offset that does not exceed the previous one."""
         index, offset = self.first_index + position, TABLE_OFFSET + _SLOT_SIZE * position
-        return damage(
-            self.path,
-            f"offset {end} of entry {index}, stored at {offset}, is not above the one before it, {before}",
-            offset,
-            index,
-        )
+        problem = f"offset {end} of entry {index}, stored at {offset}, is not above the one before it, {before}"
+        return corruption_error(self.path, problem, offset, index)
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -229,7 +248,7 @@ class IndexFile:
 
     @property
     def next_file_index(self) -> int:
-        """The index that follows the last one that fits into the table."""
+        """The first index that does not fit in this file."""
         return self.first_index + self.capacity
 
     @property
@@ -239,17 +258,17 @@ class IndexFile:
 
     @property
     def may_be_torn(self) -> bool:
-        """Whether we were still writing to the file, which has checksums, when it was last used."""
+        """Whether the file has checksums and was not closed cleanly."""
         return self.record is not None and self.record.state is not FileState.CLOSED
 
-    def was_being_cut_at(self, position: int) -> bool:
-        """Return whether we were interrupted while we removed the entries from ``position`` on."""
+    def was_truncating_at(self, position: int) -> bool:
+        """Return whether a truncation starting at ``position`` was interrupted."""
         record = self.record
         return record is not None and record.state is FileState.TRUNCATING and record.entry_count == position
 
     @property
     def modified_by_zmq_raft(self) -> bool:
-        """Whether zmq-raft wrote to the file after we closed it: the table no longer fits our record."""
+        """Whether zmq-raft wrote to the file after zmqraft closed it, so the table no longer matches the record."""
         record = self.record
         if record is None or record.state is not FileState.CLOSED:
             return False
@@ -257,37 +276,37 @@ class IndexFile:
 
     @property
     def handle(self) -> int:
-        """The open file. It is opened again after `release`."""
+        """The file handle, reopened on demand after `release`."""
         if self._handle is None:
             self._handle = self._fs.open(self.path, write=self._writable)
         return self._handle
 
     @property
     def ends(self) -> array[int]:
-        """The end offsets of the entries, from the start of the data. They are read again after `release`."""
+        """The end offsets of the entries from the start of the data, reloaded on demand after `release`."""
         if self._ends is None:
             ends = table_of(self._fs.pread(self.handle, _SLOT_SIZE * self.count, TABLE_OFFSET))
             if len(ends) != self.count or (self.count and ends[-1] != self.data_size):
-                raise damage(self.path, "the table of offsets has changed while in use")
+                raise corruption_error(self.path, "the table of offsets has changed while in use")
             self._ends = ends
         return self._ends
 
     def file_offset(self, index: int) -> int:
-        """Return where an entry begins, in bytes from the start of the file. ``last_index + 1`` gives the end."""
+        """Return the byte offset of an entry in the file. For ``last_index + 1``, return the end of the data."""
         return self.data_offset + self.start_of(index - self.first_index)
 
     def slot_ranges(self, index: int) -> tuple[range, range]:
-        """Return where the end offset and the checksum of an entry are, in bytes from the start of the file."""
+        """Return the byte ranges of an entry's end offset and checksum in the file."""
         position = _SLOT_SIZE * (index - self.first_index)
         offset, slot = TABLE_OFFSET + position, self._slots_offset + position
         return range(offset, offset + _SLOT_SIZE), range(slot, slot + _SLOT_SIZE)
 
     def file_size(self) -> int:
-        """Return the size of the file in bytes, whatever its table says. Raises OSError."""
+        """Return the actual size of the file in bytes."""
         return self._fs.size(self.handle)
 
     def start_of(self, position: int) -> int:
-        """Return where the entry at a position begins, in bytes from the start of the data."""
+        """Return the start of the entry at a position, in bytes from the start of the data."""
         return self.ends[position - 1] if position else 0
 
     def count_within(self, size: int) -> int:
@@ -295,18 +314,26 @@ class IndexFile:
         return bisect_right(self.ends, size)
 
     def read_bytes(self, start: int, stop: int) -> bytes:
-        """Return the data from ``start`` up to ``stop`` (exclusive), or up to the end of the file. Raises OSError."""
+        """Read the data from ``start`` to ``stop`` (exclusive), or to the end of the file."""
         return self._fs.pread(self.handle, max(stop - start, 0), self.data_offset + start)
 
     def entry_bytes(self, position: int) -> bytes:
-        """Return the bytes of the entry at a position, unchecked. Raises OSError."""
+        """Read the entry at a position without verifying it."""
         return self.read_bytes(self.start_of(position), self.ends[position])
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
-        """Return the entries from ``first`` to ``last``: as many as fit in ``size_max`` bytes, but at least one.
+        """Read and verify consecutive entries.
 
-        Both indexes must be in the file. The entries end before a damaged one. Raises CorruptionError if ``first`` is
-        damaged, OSError.
+        Args:
+            first: Index of the first entry, which must be in the file.
+            last: Index of the last entry (inclusive), which must be in the file.
+            size_max: Size limit in bytes. At least one entry is returned.
+
+        Returns:
+            The entries, up to the size limit or the first corrupt entry.
+
+        Raises:
+            CorruptionError: The entry ``first`` is corrupt.
         """
         found = next(self.parts(first, last, size_max)).found
         if isinstance(found, CorruptionError):
@@ -314,37 +341,39 @@ class IndexFile:
         return found
 
     def parts(self, first: int, last: int, size_max: int = _READ_SIZE) -> Iterator[Part]:
-        """Yield all entries from ``first`` to ``last`` in order, with an error in place of each damaged one.
+        """Read and verify consecutive entries, continuing past corrupt ones.
 
-        Both indexes must be in the file. It is read in pieces of ``size_max`` bytes, or of one entry if that is larger.
-        Raises OSError.
+        Args:
+            first: Index of the first entry, which must be in the file.
+            last: Index of the last entry (inclusive), which must be in the file.
+            size_max: Bytes per read, or one entry if that is larger.
+
+        Yields:
+            Runs of entries in order, with an error in place of each corrupt entry.
         """
-        for low, high, data in self._pieces(first - self.first_index, last - self.first_index + 1, size_max):
+        for low, high, data in self._chunks(first - self.first_index, last - self.first_index + 1, size_max):
             base = self.start_of(low)
             # The entries from here on are not completely in the file.
-            whole = min(max(self.count_within(base + len(data)), low), high)
-            unmatched = self.unmatched(data, low, whole)
-            if not unmatched and whole == high:
+            complete = min(max(self.count_within(base + len(data)), low), high)
+            unmatched = self.unmatched(data, low, complete)
+            if not unmatched and complete == high:
                 yield from self._batches(data, low, high, None)
                 continue
-            for slot, run in groupby(range(low, whole), dict(unmatched).get):
+            for slot, run in groupby(range(low, complete), dict(unmatched).get):
                 positions = list(run)
                 if slot and not self.modified_by_zmq_raft:
                     yield from (Part(self.checksum_error(position), slot) for position in positions)
                     continue
                 start, stop = positions[0], positions[-1] + 1
-                piece = data[self.start_of(start) - base : self.start_of(stop) - base]
-                yield from self._batches(piece, start, stop, slot)
-            for position in range(whole, high):
+                chunk = data[self.start_of(start) - base : self.start_of(stop) - base]
+                yield from self._batches(chunk, start, stop, slot)
+            for position in range(complete, high):
                 end = self.data_offset + self.ends[position]
                 problem = f" should end at {end}, but the file ends at {self.file_size()}"
                 yield Part(self.entry_error(self.first_index + position, problem), 0)
 
-    def _pieces(self, low: int, stop: int, size_max: int) -> Iterator[tuple[int, int, bytes]]:
-        """Yield ``(low, stop, data)`` for pieces of the entries at the positions ``low`` to ``stop`` (exclusive).
-
-        The data is shorter if the file ends early.
-        """
+    def _chunks(self, low: int, stop: int, size_max: int) -> Iterator[tuple[int, int, bytes]]:
+        """Yield ``(low, high, data)`` chunks for the positions ``low`` to ``stop - 1``. Data is short at EOF."""
         while low < stop:
             start = self.start_of(low)
             high = min(max(self.count_within(start + size_max), low + 1), stop)
@@ -352,7 +381,7 @@ class IndexFile:
             low = high
 
     def _batches(self, data: bytes, low: int, high: int, slot: int | None) -> Iterator[Part]:
-        """Yield entries whose bytes are all there. Malformed ones are separated from the others."""
+        """Yield complete entries as batches, with an error in place of each malformed one."""
         first = self.first_index + low
         found: EntryBatch | CorruptionError
         try:
@@ -360,22 +389,27 @@ class IndexFile:
         except RemoteProtocolError as error:
             if high - low > 1:
                 for at in range(low, high):
-                    piece = data[self.start_of(at) - self.start_of(low) : self.ends[at] - self.start_of(low)]
-                    yield from self._batches(piece, at, at + 1, slot)
+                    chunk = data[self.start_of(at) - self.start_of(low) : self.ends[at] - self.start_of(low)]
+                    yield from self._batches(chunk, at, at + 1, slot)
                 return
             found = self.entry_error(first, f": {error}")
         yield Part(found, slot)
 
     def all_unmatched(self) -> list[tuple[int, int]]:
-        """Return ``(position, stored checksum)`` of each entry that does not match its checksum. Raises OSError."""
-        pieces = self._pieces(0, self.count, _READ_SIZE)
-        return [found for low, high, data in pieces for found in self.unmatched(data, low, high)]
+        """Return `unmatched` for all entries in the file."""
+        chunks = self._chunks(0, self.count, _READ_SIZE)
+        return [found for low, high, data in chunks for found in self.unmatched(data, low, high)]
 
     def unmatched(self, data: bytes, low: int, high: int) -> list[tuple[int, int]]:
-        """Return ``(position, stored checksum)`` of each entry that does not match its checksum; 0 if none is stored.
+        """Find the entries that do not match their checksums.
 
-        Compares the entries at the positions from ``low`` up to ``high`` (exclusive). ``data`` holds their bytes, or
-        the first part of them. Raises OSError.
+        Args:
+            data: The bytes of the entries, possibly truncated.
+            low: First position to verify.
+            high: Position to stop at (exclusive).
+
+        Returns:
+            ``(position, stored checksum)`` of each mismatch. The checksum is 0 if none is stored.
         """
         if not self.has_checksums:
             return [(position, 0) for position in range(low, high)]
@@ -392,7 +426,7 @@ class IndexFile:
                 return found
             slot = slots[position - low]
             entry = view[self.start_of(position) - base : ends[position] - base]
-            if slot >> 24 == 0 and is_begun(entry, self.first_index + position, ends[position], slot):
+            if slot >> 24 == 0 and is_partial_checksum(entry, self.first_index + position, ends[position], slot):
                 slot = 0
             found.append((position, slot))
             position += 1
@@ -401,33 +435,36 @@ class IndexFile:
                 position += 1
 
     def checksums(self, low: int, high: int) -> array[int]:
-        """Return the stored checksums at the positions from ``low`` up to ``high`` (exclusive). Raises OSError."""
+        """Read the stored checksums at the positions ``low`` to ``high`` (exclusive)."""
         data = self._fs.pread(self.handle, _SLOT_SIZE * (high - low), self._slots_offset + _SLOT_SIZE * low)
         return table_of(data)
 
     def checksum_error(self, position: int) -> CorruptionError:
-        """Return the error for a damaged entry."""
-        index = self.first_index + position
-        return self.entry_error(
-            index, f" does not match its checksum, stored at {self._slots_offset + _SLOT_SIZE * position}"
-        )
+        """Build the error for an entry that does not match its checksum."""
+        problem = f" does not match its checksum, stored at {self._slots_offset + _SLOT_SIZE * position}"
+        return self.entry_error(self.first_index + position, problem)
 
     def entry_error(self, index: int, problem: str) -> CorruptionError:
-        """Return an error about an entry. ``problem`` is the text that follows its place."""
+        """Build an error about an entry. ``problem`` is appended to its location."""
         offset = self.file_offset(index)
-        return damage(self.path, f"entry {index} at offset {offset}{problem}", offset, index)
+        return corruption_error(self.path, f"entry {index} at offset {offset}{problem}", offset, index)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
     def allocate(self, size: int, *, is_idle: bool = True) -> None:
-        """Reserve room for ``size`` bytes of data, so that writing them does not change the size of the file.
+        """Preallocate space, so that appends do not change the file size.
 
-        If the disk is full, the file grows as it is written from then on. The part that could be allocated is given
-        back, since others need it: at once if the file ``is_idle``, which means that no other thread writes to it, or
-        else with the next call. Raises OSError.
+        If the disk is full, the partial allocation is released and the file grows as it is written from then on.
+
+        Args:
+            size: Total bytes of data to allocate.
+            is_idle: Whether no other thread writes to the file. If False, the next call releases a partial allocation.
+
+        Raises:
+            OSError: Allocation failed for a reason other than a full disk or missing support.
         """
-        if self.allocated == _TO_GIVE_BACK:
-            self._cut(always=True)
+        if self.allocated == _RELEASE_PENDING:
+            self._trim(always=True)
             self.allocated = _UNBOUNDED
         start = self.allocated
         if size <= start:
@@ -439,28 +476,34 @@ class IndexFile:
             if error.errno not in _NO_ALLOCATION:
                 raise
             if is_idle:
-                self._cut(always=True)
-            self.allocated = _UNBOUNDED if is_idle else _TO_GIVE_BACK
+                self._trim(always=True)
+            self.allocated = _UNBOUNDED if is_idle else _RELEASE_PENDING
 
-    def fill(self, size: int, is_awaited: Callable[[], bool] = lambda: False) -> None:
-        """Like `allocate`, but also write zeros into the new room, durably, until ``is_awaited`` returns True.
+    def fill(self, size: int, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Preallocate space and durably fill it with zeros.
 
-        Without the zeros, the first sync of each part of the room would wait for the file system's journal. Nobody else
-        may write to the file meanwhile. Raises OSError.
+        Without the zeros, the first sync of each extent would wait for the file system's journal. No other thread may
+        write to the file meanwhile.
+
+        Args:
+            size: Total bytes of data to allocate.
+            should_stop: Polled between writes. Filling stops when it returns True.
         """
         start = self.allocated
         self.allocate(size)
         if self.allocated == size:
             for offset in range(start, size, _FILL_SIZE):
-                if is_awaited():
+                if should_stop():
                     break
                 self._fs.pwrite(self.handle, bytes(min(_FILL_SIZE, size - offset)), self.data_offset + offset)
                 self._fs.fdatasync(self.handle)
 
     def write(self, batch: EntryBatch, mark: int = MARK_DURABLE) -> None:
-        """Append the entries of a batch, without a sync. There must be at least one entry, and room for all of them.
+        """Append entries without syncing.
 
-        ``mark`` says what is known to be durable; see `checksum_segment`. Raises OSError.
+        Args:
+            batch: At least one entry. All entries must fit in the file.
+            mark: The durability mark of the first entry; see ``checksum_segment``.
         """
         ends, count, data_size, handle = self.ends, self.count, self.data_size, self.handle
         table = table_bytes(batch, data_size)
@@ -474,47 +517,45 @@ class IndexFile:
         self.data_size = data_size + batch.size
 
     def begin(self) -> None:
-        """Prepare an opened file for appending: sync its content and remove anything behind the last entry. Raises
-        OSError."""
+        """Prepare an existing file for appending: clear everything after the last entry, and sync."""
         if self.leftover_count or self.unordered_end is not None:
             self._zero_table(self.count, self.capacity)
         if self._slots_offset:
-            self._clear_behind()
-        self._write_anew()
+            self._clear_tail()
+        self._rewrite()
         self._fs.fdatasync(self.handle)
         self.leftover_count, self.unordered_end = 0, None
         if self._slots_offset:
-            # After the sync, because the record vouches for the entries.
+            # Written after the sync, because the record asserts that the entries are durable.
             self._write_record(Record(FileState.OPEN, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
 
-    def _write_anew(self) -> None:
-        """Write all data again. If a sync failed in an earlier process, the page cache may hold pages that the kernel
-        takes for clean: they can be read, but are never written to the disk."""
+    def _rewrite(self) -> None:
+        """Rewrite the file's content.
+
+        After a failed sync in an earlier process, the page cache may hold pages that are marked clean but never reached
+        the disk. Rewriting marks them dirty again.
+        """
         end = self.data_offset + self.data_size
         for offset in range(0, end, _FILL_SIZE):
             self._fs.pwrite(self.handle, self._fs.pread(self.handle, min(_FILL_SIZE, end - offset), offset), offset)
 
     def finish(self) -> None:
-        """Record durably that the file is done, and which entries it has. Give back the room behind the last one.
-
-        All entries must be synced. Raises OSError.
-        """
+        """Durably mark the file as closed and release its preallocated space. All entries must be synced."""
         if self._slots_offset and (self.may_be_torn or self.modified_by_zmq_raft):
-            self._clear_behind()
+            self._clear_tail()
             self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
 
     def truncate(self, count: int) -> None:
-        """Keep the first ``count`` entries and remove the others, durably.
+        """Durably remove all but the first ``count`` entries.
 
-        The offsets go first. Without its offset an entry no longer exists, whatever a crash leaves of its bytes. Raises
-        OSError.
+        Offsets are zeroed first. An entry without an offset does not exist, whatever a crash leaves of its bytes.
         """
         if count < self.count:
-            # zmq-raft's entries do not match our checksums, so the record must not claim that we wrote them.
-            own = self._slots_offset > 0 and not self.modified_by_zmq_raft
-            if own:
+            # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
+            has_record = self._slots_offset > 0 and not self.modified_by_zmq_raft
+            if has_record:
                 self._write_record(Record(FileState.TRUNCATING, count, self.ends[count - 1] if count else 0))
                 self._fs.fdatasync(self.handle)
             ends = self.ends
@@ -524,29 +565,28 @@ class IndexFile:
             del ends[count:]
             self.count = count
             self.data_size = ends[-1] if count else 0
-            if own:
+            if has_record:
                 self._zero_checksums(count, removed)
-                self._cut()
+                self._trim()
                 self._write_record(Record(FileState.OPEN, self.count, self.data_size))
                 self._fs.fdatasync(self.handle)
 
     def store_checksums(self, checksums: Mapping[int, bytes]) -> None:
-        """Store checksums, durably: for each position, those of the entry there and of the next ones. Raises
-        OSError."""
+        """Durably store runs of checksums, keyed by the position of each run's first entry."""
         for position, data in checksums.items():
             self._fs.pwrite(self.handle, data, self._slots_offset + _SLOT_SIZE * position)
         self._fs.fdatasync(self.handle)
 
     def restore(self, position: int, end: int, data: bytes | memoryview) -> None:
-        """Write back the bytes of the entry at a position, and ``end``, the offset of its end, without a sync.
+        """Overwrite the entry at a position and its end offset, without syncing.
 
-        Only for a file that is not in use otherwise, because `count` and the like are not updated. Raises OSError.
+        The file must not be in use otherwise, because attributes such as ``count`` are not updated.
         """
         self._fs.pwrite(self.handle, data, self.data_offset + end - len(data))
         self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _SLOT_SIZE * position)
 
     def store_end(self, position: int, end: int) -> None:
-        """Store the offset at a position, durably, and read the table again. Raises CorruptionError, OSError."""
+        """Durably store an end offset and reload the table. Raise CorruptionError if it is still out of order."""
         self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _SLOT_SIZE * position)
         self._fs.fdatasync(self.handle)
         self.unordered_end = self.table_error = None
@@ -558,15 +598,15 @@ class IndexFile:
         self._fs.pwrite(self.handle, record.encode(), self._slots_offset - RECORD_SIZE)
         self.record = record
 
-    def _clear_behind(self) -> None:
-        """Remove any bytes and checksums behind the last entry."""
+    def _clear_tail(self) -> None:
+        """Clear all bytes and checksums after the last entry."""
         if self.count < self.capacity:
             slots = self.checksums(self.count, self.capacity)
             if slots.count(0) != len(slots):
                 self._zero_checksums(self.count, self.capacity)
-        self._cut()
+        self._trim()
 
-    def _cut(self, *, always: bool = False) -> None:
+    def _trim(self, *, always: bool = False) -> None:
         # Blocks may be allocated beyond the end of the file, too.
         end = self.data_offset + self.data_size
         if always or self._fs.size(self.handle) > end:
@@ -580,7 +620,7 @@ class IndexFile:
         self._fs.pwrite(self.handle, bytes(_SLOT_SIZE * (stop - first)), TABLE_OFFSET + _SLOT_SIZE * first)
 
     def sync(self) -> None:
-        """Make everything written durable. Raises OSError, also if the file was deleted."""
+        """Make all writes durable. Raise FileNotFoundError if the file was deleted."""
         self._fs.fdatasync(self.handle)
         if self._fs.is_deleted(self.handle, self.path):
             self.check_in_place()
@@ -595,7 +635,7 @@ class IndexFile:
         self.close()
 
     def close(self) -> None:
-        """Close the file, without a sync. May be called twice."""
+        """Close the file without syncing. Idempotent."""
         handle, self._handle = self._handle, None
         if handle is not None:
             self._fs.close(handle)

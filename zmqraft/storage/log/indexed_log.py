@@ -1,4 +1,4 @@
-"""What the logs on disk and in memory have in common: the terms, CONFIG entries and request ids by index."""
+"""The base of the on-disk and in-memory logs: in-memory indexes of terms, CONFIG entries and request ids."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from zmqraft.storage.snapshot.context import check_receivable
 
 
 class TermRuns:
-    """Terms by index, in little memory: only the index at which each run of equal terms starts.
+    """Run-length encoded terms by log index.
 
-    Runs are added and removed at the end. Terms never go back from one entry to the next (Raft paper, section 5.3).
+    Runs are added and removed only at the end. Terms never decrease along the log (Raft paper, §5.3).
     """
 
     __slots__ = ("_indexes", "_terms")
@@ -34,7 +34,7 @@ class TermRuns:
         return self._terms[-1] if self._terms else None
 
     def extend(self, runs: Iterable[tuple[int, int]]) -> None:
-        """Add runs, as ``(index, term)``, behind the last one. A run that continues the last one is merged with it."""
+        """Append ``(index, term)`` runs, merging a run that continues the last one."""
         for index, term in runs:
             if term != self.last_term:
                 self._indexes.append(index)
@@ -52,8 +52,7 @@ class TermRuns:
         return self._terms[position - 1] if position else None
 
     def between(self, first: int, last: int) -> list[tuple[int, int]]:
-        """Return the runs from ``first`` to ``last``. One that starts earlier is returned as if it started at
-        ``first``."""
+        """Return the runs from ``first`` to ``last``, clipping the first run to start at ``first``."""
         if first > last:
             return []
         low = bisect_right(self._indexes, first)
@@ -64,27 +63,27 @@ class TermRuns:
 
 @dataclass
 class LogIndexes:
-    """What is known about the entries of a log without reading them. It includes entries below the snapshot."""
+    """In-memory metadata of a log's entries, including those below the snapshot."""
 
     requests: RequestIndex
     terms: TermRuns = field(default_factory=TermRuns)
     configs: list[int] = field(default_factory=list)
 
-    def note(self, batch: EntryBatch, runs: list[tuple[int, int]]) -> None:
-        """Add entries that follow the known ones. ``runs`` are the batch's `term_runs`, already checked."""
+    def add(self, batch: EntryBatch, runs: list[tuple[int, int]]) -> None:
+        """Index newly appended entries. ``runs`` are the batch's validated term runs."""
         self.terms.extend(runs)
         self.configs += [batch.first_index + position for position in batch.config_positions()]
         self.requests.add(batch)
 
     def truncate_after(self, index: int) -> None:
-        """Forget the entries above ``index``."""
+        """Remove the entries after ``index`` from all indexes."""
         self.terms.truncate_after(index)
         del self.configs[bisect_right(self.configs, index) :]
         self.requests.truncate_after(index)
 
 
 class ReceiverBase(SnapshotReceiver):
-    """A receiver that knows what it has received."""
+    """A snapshot receiver that keeps its result, so that the log can validate `LogBase.install`."""
 
     index = term = size = 0
     #: The result of `finish`.
@@ -92,10 +91,10 @@ class ReceiverBase(SnapshotReceiver):
 
 
 class IndexedLog(FailStop, LogBase):
-    """Answers everything that needs no entry, and checks the arguments of changes."""
+    """Implements the queries that need only metadata, and validates the arguments of writes."""
 
-    def __init__(self, what: str, indexes: LogIndexes, snapshot: SnapshotBase, last_index: int) -> None:
-        super().__init__(what)
+    def __init__(self, name: str, indexes: LogIndexes, snapshot: SnapshotBase, last_index: int) -> None:
+        super().__init__(name)
         self._indexes = indexes
         self._snapshot = snapshot
         self._last_index = last_index
@@ -139,7 +138,7 @@ class IndexedLog(FailStop, LogBase):
             )
 
     def _check_append(self, batch: EntryBatch) -> list[tuple[int, int]]:
-        """Return the runs of terms of a batch. Raises ValueError if it does not follow the log."""
+        """Return a batch's term runs, or raise ValueError if it does not continue the log."""
         if batch.first_index != self._last_index + 1:
             raise ValueError(f"entry {batch.first_index} does not follow {self._last_index}")
         self.check_writable()
@@ -147,19 +146,19 @@ class IndexedLog(FailStop, LogBase):
         last_term = self.last_term
         for index, term in runs:
             if term < last_term:
-                raise ValueError(f"the term goes back from {last_term} to {term} at entry {index}")
+                raise ValueError(f"the term decreases from {last_term} to {term} at entry {index}")
             last_term = term
         return runs
 
     def _is_truncation(self, index: int) -> bool:
-        """Return whether there are entries above ``index``. Raises ValueError if it is below the snapshot."""
+        """Return whether there are entries after ``index``. Raise ValueError if it is below the snapshot."""
         if index < self._snapshot.index:
             raise ValueError(f"cannot truncate after {index}: the log starts at {self.first_index}")
         self.check_writable()
         return index < self._last_index
 
     def _term_of_snapshot(self, index: int) -> int:
-        """Return the term for a new snapshot at ``index``. Raises ValueError if there can be none."""
+        """Return the term for a new snapshot at ``index``, or raise ValueError if it is outside the log."""
         term = self.term_at(index)
         if term is None or index <= self._snapshot.index:
             raise ValueError(
@@ -188,10 +187,10 @@ class IndexedLog(FailStop, LogBase):
 
     @abstractmethod
     def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
-        """Return a receiver for `begin_receive`, whose arguments were checked."""
+        """Create the receiver for `begin_receive`, which has validated the arguments."""
 
     def _check_received(self, snapshot: SnapshotBase) -> None:
-        """Raise ValueError unless this snapshot was received last, and is above the current one."""
+        """Raise ValueError unless this is the most recently received snapshot and newer than the current one."""
         if self._receiver is None or snapshot is not self._receiver.received:
             raise ValueError(f"{snapshot!r} is not the snapshot that was received last")
         if snapshot.index <= self._snapshot.index:

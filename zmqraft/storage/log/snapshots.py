@@ -1,15 +1,15 @@
-"""The snapshots of a log on disk: the current one, and those that are about to replace it.
+"""The snapshot files of an on-disk log: the current one and its pending replacements.
 
-They are next to each other in one directory::
+They share one directory::
 
-    snap                the current snapshot; once made, it is never missing
-    snap.next           a complete snapshot that this peer took; it waits until it may replace the current one
-    snap.received       a complete snapshot from a leader; it replaces the current one at once
-    snap-DATE           replaced snapshots that are kept
+    snap                the current snapshot; once created, it always exists
+    snap.next           a complete local snapshot, pending until the log may be compacted
+    snap.received       a complete snapshot from a leader, installed immediately
+    snap-DATE           replaced snapshots
     *.tmp               being written
 
-`LogSnapshots.place` never goes back to a lower index. So a snapshot that was written in the background cannot replace a
-newer one that was installed meanwhile.
+`LogSnapshots.activate` never moves to a lower index, so a snapshot written in the background cannot replace a newer one
+that was installed meanwhile.
 """
 
 from __future__ import annotations
@@ -33,39 +33,44 @@ _log = logging.getLogger(__name__)
 
 NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"
-#: How many bytes of a received snapshot are synced at once. The same thread syncs the log, so nobody waits for this.
+#: Bytes of a received snapshot written between syncs. The same thread syncs the log, so no other sync is delayed.
 _RECEIVED_SYNC_SIZE: Final = 1 << 20
 
 
 class LogSnapshots:
-    """The snapshot files. The one on disk may already be newer than the one that the log uses."""
+    """Manages the snapshot files. The current one on disk may already be newer than the one that the log uses.
+
+    Args:
+        fs: The file system to use.
+        path: The current snapshot.
+        kept_max: Number of replaced snapshots to keep.
+    """
 
     def __init__(self, fs: FileSystem, path: str | PurePath, kept_max: int) -> None:
-        """``path`` is that of the current snapshot. ``kept_max`` replaced snapshots are kept."""
         self._fs = fs
         self._path = str(PurePath(path))
         self.kept_max = kept_max
         # The index of the current snapshot on disk, and a lock that is held while another one replaces it.
-        self._placed_index = 0
-        self._placing = threading.Lock()
+        self._current_index = 0
+        self._activation_lock = threading.Lock()
 
     def open(self) -> SnapshotFile:
-        """Open the current snapshot. If there is none, make an empty one, which zmq-raft expects, too.
+        """Open the current snapshot, after discarding partially received ones.
 
-        Removes what a crash has left of a snapshot that was being received. Raises CorruptionError, StorageError,
-        OSError.
+        Returns:
+            The snapshot. If there is none, an empty one is created, as zmq-raft expects.
         """
         fs, path = self._fs, self._path
         received = path + _RECEIVED_SUFFIX
-        for left in (received, received + TEMPORARY_SUFFIX, path + TEMPORARY_SUFFIX):
-            if fs.kind(left) is not None:
-                self._remove_useless(left, "it was not installed; the leader sends it again if it is needed")
+        for leftover in (received, received + TEMPORARY_SUFFIX, path + TEMPORARY_SUFFIX):
+            if fs.kind(leftover) is not None:
+                self._discard(leftover, "it was not installed; the leader resends it if necessary")
         try:
             snapshot = SnapshotFile.open(path, fs=fs)
         except FileNotFoundError:
             ensure_directory(fs, str(PurePath(path).parent))
             snapshot = SnapshotFile.create(path, 0, 0, fs=fs)
-        self._placed_index = snapshot.index
+        self._current_index = snapshot.index
         return snapshot
 
     def begin(self, index: int, term: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
@@ -74,49 +79,49 @@ class LogSnapshots:
         return lambda chunks: SnapshotFile.create(path, index, term, chunks, fs=self._fs, context=context, kept_max=0)
 
     def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
-        """Return a receiver for a leader's snapshot. Raises StorageFailedError."""
+        """Return a receiver for a leader's snapshot."""
         path = self._path + _RECEIVED_SUFFIX
         return _Receiver(
             SnapshotWriter(path, index, term, fs=self._fs, context=context, kept_max=0, sync_size=_RECEIVED_SYNC_SIZE),
             size,
         )
 
-    def place(self, snapshot: SnapshotBase) -> None:
-        """Rename a snapshot over the current one, durably, unless that is newer. Raises OSError."""
-        file = own_file(snapshot)
-        with self._placing:
-            if file.index > self._placed_index:
+    def activate(self, snapshot: SnapshotBase) -> None:
+        """Durably rename a snapshot over the current one, unless the current one is newer."""
+        file = as_snapshot_file(snapshot)
+        with self._activation_lock:
+            if file.index > self._current_index:
                 replace_file(self._fs, file.path, self._path, kept_max=self.kept_max)
-                self._placed_index = file.index
+                self._current_index = file.index
                 file.path = self._path
 
-    def find_waiting(self) -> SnapshotBase | None:
+    def find_pending(self) -> SnapshotBase | None:
         """Implement `LogBase.find_snapshot`."""
         fs, path = self._fs, self._path + NEXT_SUFFIX
         if fs.kind(path + TEMPORARY_SUFFIX) is not None:
-            self._remove_useless(path + TEMPORARY_SUFFIX, "it is incomplete")
+            self._discard(path + TEMPORARY_SUFFIX, "it is incomplete")
         try:
             snapshot = SnapshotFile.open(path, fs=fs)
         except FileNotFoundError:
             return None
         except CorruptionError as error:
-            self._remove_useless(path, str(error))
+            self._discard(path, str(error))
             return None
-        if snapshot.index > self._placed_index:
+        if snapshot.index > self._current_index:
             return snapshot
         snapshot.close()
-        self._remove_useless(path, f"it is not newer than the log's snapshot (index {self._placed_index})")
+        self._discard(path, f"it is not newer than the log's snapshot (index {self._current_index})")
         return None
 
-    def _remove_useless(self, path: str, reason: str) -> None:
-        """Remove a file that nothing depends on. Errors do not matter, since the next snapshot overwrites it."""
+    def _discard(self, path: str, reason: str) -> None:
+        """Remove an unused file. Errors are ignored, because the next snapshot overwrites it."""
         _log.warning("removing the snapshot %s: %s", path, reason)
         with contextlib.suppress(OSError):
             self._fs.unlink(path)
 
 
-def own_file(snapshot: SnapshotBase) -> SnapshotFile:
-    """Return the snapshot as a `SnapshotFile`. Raises TypeError if it is of another class."""
+def as_snapshot_file(snapshot: SnapshotBase) -> SnapshotFile:
+    """Return the snapshot as a `SnapshotFile`, or raise TypeError."""
     if not isinstance(snapshot, SnapshotFile):
         raise TypeError(f"the snapshot {snapshot!r} belongs to another log")
     return snapshot

@@ -1,6 +1,6 @@
-"""Keeps the newest entries in memory, so that replicating and applying them never has to read a file.
+"""An in-memory cache of the newest entries, so that replicating and applying them needs no disk reads.
 
-The cache always mirrors the tail of the log, without a gap: every change of the log also changes the cache.
+The cache always mirrors a contiguous suffix of the log: every append and truncation updates it.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from typing import Final
 
 from zmqraft.protocol import EntryBatch
 
-#: Enough for some hundred messages to a follower. Followers that are further behind get their entries from the files.
+#: Enough for a few hundred AppendEntries messages. Followers that lag further are served from the files.
 TAIL_CACHE_SIZE_MAX: Final = 8 << 20
-#: Roughly how many bytes of memory a batch and an entry use in addition to the entry's bytes.
+#: Approximate memory overhead per batch and per entry, in bytes.
 _BATCH_OVERHEAD: Final = 400
 _ENTRY_OVERHEAD: Final = 8
 _FIRST_INDEX: Final = attrgetter("first_index")
 
 
 class TailCache:
-    """The last batches of a log. `size` is roughly the memory that they use, in bytes."""
+    """The last batches of a log. ``size`` is their approximate memory usage in bytes."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
-        # Each batch follows the one before, and none is empty.
+        # Contiguous, non-empty batches.
         self._batches: deque[EntryBatch] = deque()
         self.size = 0
 
     def append(self, batch: EntryBatch) -> None:
-        """Add entries that follow the cached ones. Drop the oldest ones if the cache becomes too large."""
+        """Append entries, evicting the oldest batches if the cache exceeds its limit."""
         self._batches.append(batch)
         self.size += _cost(batch)
         while self.size > self._size_max:
@@ -46,10 +46,11 @@ class TailCache:
                 self.append(batch.slice(batch.first_index, index))
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch | None:
-        """Return entries from ``first`` to ``last`` at most, or None if ``first`` is no longer cached.
+        """Read entries from ``first``, which must not be after the last entry, up to ``last``.
 
-        ``first`` must not be above the last entry. Returns as many entries as fit in ``size_max`` bytes, but at least
-        one. It may return fewer if they already fill half of that, to avoid copying another batch.
+        Returns:
+            At least one entry and as many as fit in ``size_max`` bytes, or None if ``first`` was evicted. To avoid a
+            copy, the result may stop at a batch boundary once it fills half of ``size_max``.
         """
         batches = self._batches
         if not batches or first < batches[0].first_index:
@@ -62,18 +63,18 @@ class TailCache:
             return part
         parts = [part]
         size = part.size
-        # Not with an iterator: that would walk through the deque from its beginning.
-        for behind in range(position + 1, len(batches)):
-            batch = batches[behind]
+        # Index instead of iterating, which would walk the deque from its start.
+        for later in range(position + 1, len(batches)):
+            batch = batches[later]
             if batch.first_index > last:
                 break
-            wanted = batch.slice(batch.first_index, last)
-            count = wanted.count_within(size_max - size)
+            candidate = batch.slice(batch.first_index, last)
+            count = candidate.count_within(size_max - size)
             if not count:
                 break
-            parts.append(wanted.slice(wanted.first_index, wanted.first_index + count - 1))
+            parts.append(candidate.slice(candidate.first_index, candidate.first_index + count - 1))
             size += parts[-1].size
-            if count < len(wanted):
+            if count < len(candidate):
                 break
         return EntryBatch.join(parts)
 

@@ -1,7 +1,7 @@
-"""Tell what a path is (a data directory, a log, or a single file), and what the headers of the files say.
+"""Identify a path as a data directory, log or single file, and inspect file headers.
 
-The content of a file decides what it is, before its name does. So a file can be inspected wherever it was copied to.
-Nothing is written, made or locked.
+Content takes precedence over the file name, so a copied or renamed file can still be inspected. Nothing is written,
+created or locked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from zmqraft.errors import CorruptionError, StorageError
 from zmqraft.protocol.request_id import request_id_to_base64
-from zmqraft.storage.fs.failure import explained
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.token_file import REMEDY, read_segments
 from zmqraft.storage.log.directory import LogDirectory
@@ -33,7 +33,7 @@ _TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
 
 
 class Kind(Enum):
-    """What a path can be."""
+    """The kinds of paths that hold peer data."""
 
     DATA = "data directory"
     LOG = "log"
@@ -43,7 +43,7 @@ class Kind(Enum):
 
 
 class DataFile(NamedTuple):
-    """A file of a peer. For an index file in a log, ``first_index`` is the index in its name."""
+    """A data file. For an index file in a log, ``first_index`` is the index in its name."""
 
     kind: Kind
     path: str
@@ -51,15 +51,15 @@ class DataFile(NamedTuple):
 
 
 class FileInfo(NamedTuple):
-    """What the header of a file says, with names as in JSON, and what is wrong with it, if anything is."""
+    """A file's header fields, keyed by their JSON names, and the corruption found in it, if any."""
 
     values: dict[str, Any]
     error: CorruptionError | None = None
 
 
 def detect_kind(fs: FileSystem, path: str) -> Kind:
-    """Return what is at a path. Raises StorageError if it is nothing of a peer, or cannot be read."""
-    with explained(f"read {path}"):
+    """Identify a path, or raise StorageError if it is unreadable or holds no peer data."""
+    with wrap_os_errors(f"read {path}"):
         kind = fs.kind(path)
         if kind == "directory":
             return _kind_of_directory(fs, path)
@@ -71,24 +71,20 @@ def detect_kind(fs: FileSystem, path: str) -> Kind:
 
 
 def _kind_of_directory(fs: FileSystem, path: str) -> Kind:
-    if any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES)):
-        return Kind.DATA
-    if fs.kind(f"{path}/{_LOG}") == "directory":
+    has_files = any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES))
+    if has_files or fs.kind(f"{path}/{_LOG}") == "directory":
         return Kind.DATA
     if LogDirectory(fs, path).index_files():
         return Kind.LOG
     raise StorageError(
         f"{path}: not the data directory of a peer: it has none of {', '.join((*_STATES, _SNAPSHOT))} and {_LOG}/; "
-        "give the directory of one peer (with data.appendIdToPath, its name is the id of the peer)"
+        "pass the directory of one peer (with data.appendIdToPath, its name is the id of the peer)"
     )
 
 
 def _kind_of_file(fs: FileSystem, path: str) -> Kind:
-    handle = fs.open(path)
-    try:
+    with fs.opened(path) as handle:
         start = fs.pread(handle, 4, 0)
-    finally:
-        fs.close(handle)
     name = PurePath(path).name
     if start == b"RLOG":
         return Kind.INDEX
@@ -107,8 +103,7 @@ def _kind_of_file(fs: FileSystem, path: str) -> Kind:
 
 
 def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
-    """Yield the files at a path: the snapshot, then the log, then the state files. Raises CorruptionError,
-    StorageError."""
+    """Yield the files at a path: the snapshot, the index files, then the state files."""
     kind = detect_kind(fs, path)
     if kind is Kind.LOG:
         yield from _index_files(fs, path)
@@ -124,29 +119,28 @@ def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
 
 
 def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
-    with explained(f"read the log {path}"):
+    with wrap_os_errors(f"read the log {path}"):
         files = LogDirectory(fs, path).index_files()
     for first_index, file in files:
         yield DataFile(Kind.INDEX, file, first_index)
 
 
 def corruption_detail(error: CorruptionError) -> str:
-    """Return what is wrong, without the path and the remedy."""
+    """Return an error's message without the path and the advice."""
     return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {REMEDY}")
 
 
 def inspect_file(fs: FileSystem, file: DataFile) -> FileInfo:
-    """Return what the header of a file says, or the values in a state file. Raises StorageError if the file cannot be
-    read."""
-    with explained(f"read {file.path}"):
+    """Read a file's header, or the values of a state file. Raise StorageError if it is unreadable."""
+    with wrap_os_errors(f"read {file.path}"):
         if file.kind is Kind.INDEX:
-            return _index_facts(fs, file.path)
+            return _inspect_index_file(fs, file.path)
         if file.kind is Kind.SNAPSHOT:
-            return _snapshot_facts(fs, file.path)
-        return _state_facts(fs, file.path)
+            return _inspect_snapshot(fs, file.path)
+        return _inspect_state_file(fs, file.path)
 
 
-def _index_facts(fs: FileSystem, path: str) -> FileInfo:
+def _inspect_index_file(fs: FileSystem, path: str) -> FileInfo:
     try:
         file = IndexFile.open(path, fs=fs, writable=False, tolerant=True)
     except CorruptionError as error:
@@ -169,7 +163,7 @@ def _index_facts(fs: FileSystem, path: str) -> FileInfo:
         return FileInfo({**values, **_size_and_segments(fs, path)}, file.table_error)
 
 
-def _snapshot_facts(fs: FileSystem, path: str) -> FileInfo:
+def _inspect_snapshot(fs: FileSystem, path: str) -> FileInfo:
     try:
         snapshot = SnapshotFile.open(path, fs=fs)
     except CorruptionError as error:
@@ -189,9 +183,8 @@ def _snapshot_facts(fs: FileSystem, path: str) -> FileInfo:
 
 
 def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
-    """Return the size of a file and the places of its header's segments, as far as they can be read."""
-    handle = fs.open(path)
-    try:
+    """Return a file's size and, if its header is readable, the locations of its segments."""
+    with fs.opened(path) as handle, contextlib.suppress(CorruptionError):
         values: dict[str, Any] = {"fileSize": fs.size(handle)}
         first = fs.pread(handle, 4, 0)
         if first in _TOKENS:
@@ -200,32 +193,28 @@ def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
                 {"token": token.decode("latin-1"), "offset": segment.offset, "size": segment.length}
                 for token, segment in segments.items()
             ]
-    except CorruptionError:
-        pass
-    finally:
-        fs.close(handle)
     return values
 
 
-def _state_facts(fs: FileSystem, path: str) -> FileInfo:
+def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
     values: dict[str, Any] = {}
-    records = unproved = 0
+    records = unverified = 0
     torn_at: int | None = None
     error: CorruptionError | None = None
     size, content = read_state_file(fs, path)
-    for found in content:
-        if isinstance(found, CorruptionError):
-            error = error or found
-        elif isinstance(found, TornRecord):
-            torn_at = found.offset
+    for item in content:
+        if isinstance(item, CorruptionError):
+            error = error or item
+        elif isinstance(item, TornRecord):
+            torn_at = item.offset
         else:
             records += 1
-            unproved += not found.has_checksum
-            # Texts under other keys say whose file it is. `crc32c` is a number, and of no interest here.
-            texts = {key: value for key, value in found.content.items() if isinstance(value, str)}
-            values.update({**texts, **found.values})
+            unverified += not item.has_checksum
+            # Other string values identify the owner. This skips ``crc32c``, which is a number.
+            identity = {key: value for key, value in item.content.items() if isinstance(value, str)}
+            values.update({**identity, **item.values})
     request_id = values.get("peersUpdateRequest")
     if isinstance(request_id, bytes):
         values["peersUpdateRequest"] = request_id_to_base64(request_id)
-    counts = {"records": records, "checksums": not unproved, "tornAt": torn_at, "fileSize": size}
+    counts = {"records": records, "checksums": not unverified, "tornAt": torn_at, "fileSize": size}
     return FileInfo({**values, **counts}, error)

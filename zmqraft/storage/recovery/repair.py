@@ -1,10 +1,10 @@
-"""Mend damaged entries of an index file with the committed entries of other peers.
+"""Repair corrupt entries of an index file using committed entries from other peers.
 
-A committed entry is written back only if it matches the checksum that was stored here, or if it is the checksum that is
-damaged. Otherwise the cluster has committed another entry at that index. Then the damaged one was never committed, and
-neither was anything behind it, so the log ends there. A crash halfway leaves the damage to be found again.
+A committed entry is written back only if it matches the stored checksum, or if the checksum itself is corrupt.
+Otherwise the cluster committed a different entry at that index. Then neither the corrupt entry nor any later one was
+committed, so the log is truncated there. After a crash during a repair, the remaining corruption is detected again.
 
-Entries without checksums, which zmq-raft wrote, and file headers cannot be mended.
+File headers and entries without checksums (written by zmq-raft) cannot be repaired.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 
 _log = logging.getLogger(__name__)
 
-#: How many damaged entries in a row are mended at a time.
+#: Maximum number of consecutive entries per repair.
 _RUN_MAX: Final = 1024
 
 
 class CorruptEntries(NamedTuple):
-    """A range of damaged entries in an index file, including ``last``."""
+    """An inclusive range of corrupt entries in an index file."""
 
     path: str
     first: int
@@ -38,8 +38,7 @@ class CorruptEntries(NamedTuple):
 
 
 def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYSTEM) -> CorruptEntries | None:
-    """Return the damaged entries that keep a log from opening, or None if the error has another cause. Raises
-    OSError."""
+    """Return the corrupt entries behind an error from opening a log, or None if it has another cause."""
     path, index = error.path, error.index
     if path is None or index is None or not path.endswith(INDEX_FILE_SUFFIX):
         return None
@@ -51,19 +50,18 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
         if not file.has_checksums or not 0 <= index - file.first_index <= min(file.count, file.capacity - 1):
             return None
         first = stop = index
-        # If zmq-raft may have written to the file, a mismatch need not be damage. So take one entry at a time.
+        # After zmq-raft wrote to the file, a mismatch is not necessarily corruption, so repair one entry at a time.
         run_max = 1 if file.modified_by_zmq_raft else _RUN_MAX
-        while stop - index < run_max and _is_damaged(file, stop):
+        while stop - index < run_max and _is_corrupt(file, stop):
             stop += 1
-        # If the offset of the entry before is wrong, the error may be about this one.
-        while first > file.first_index and stop - first < _RUN_MAX and _is_damaged(file, first - 1):
+        # The error may be caused by a wrong end offset of the previous entry.
+        while first > file.first_index and stop - first < _RUN_MAX and _is_corrupt(file, first - 1):
             first -= 1
         return CorruptEntries(path, first, stop - 1) if stop > first else None
 
 
-def _is_damaged(file: IndexFile, index: int) -> bool:
-    """Return whether an entry does not match its stored checksum. The entry may be the one after the last, if the table
-    ends there because its offset is damaged."""
+def _is_corrupt(file: IndexFile, index: int) -> bool:
+    """Return whether an entry fails its checksum, including one just past a table cut short by a corrupt offset."""
     position = index - file.first_index
     if position >= file.count:
         return position == file.count < file.capacity and file.checksums(position, position + 1)[0] != 0
@@ -71,7 +69,7 @@ def _is_damaged(file: IndexFile, index: int) -> bool:
 
 
 def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> int | None:
-    """Return the term of an entry in a log that does not open, or None if the entry is missing or damaged."""
+    """Read an entry's term from a log that does not open. Return None if the entry is missing or corrupt."""
     with contextlib.suppress(CorruptionError):
         files = LogDirectory(fs, str(PurePath(log_path))).index_files()
         for _, path in [file for file in files if file[0] <= index][-1:]:
@@ -82,10 +80,13 @@ def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FI
 
 
 def repair_entries(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
-    """Write committed entries back into an index file, durably. All entries before them must be good.
+    """Durably write committed entries back into an index file. All earlier entries must be intact.
 
-    Returns False if the file had other entries there. Then the log was cut before the first of them. Raises
-    CorruptionError if an index is not in the file, OSError.
+    Returns:
+        False if the file held different entries. The log is then truncated before the first of them.
+
+    Raises:
+        CorruptionError: An entry does not belong in this file.
     """
     file = IndexFile.open(path, fs=fs, tolerant=True)
     with contextlib.closing(file):
@@ -94,18 +95,18 @@ def repair_entries(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_S
             for index in range(entries.first_index, entries.last_index + 1):
                 if not 0 <= index - file.first_index < file.capacity:
                     raise CorruptionError(f"{path}: entry {index} belongs to another file", path=path, index=index)
-                if not _mend_entry(file, table, entries.slice(index, index)):
-                    _cut_before(file, index, fs)
+                if not _repair_entry(file, table, entries.slice(index, index)):
+                    _truncate_before(file, index, fs)
                     return False
         finally:
             file.sync()
     return True
 
 
-def _cut_before(file: IndexFile, index: int, fs: FileSystem) -> None:
-    """End the log before an entry that was never committed."""
+def _truncate_before(file: IndexFile, index: int, fs: FileSystem) -> None:
+    """Truncate the log before an entry that was never committed."""
     _log.warning(
-        "%s: the damaged entry %d was never committed; removing it and the entries after it",
+        "%s: the corrupt entry %d was never committed; removing it and the entries after it",
         file.path,
         index,
         extra={"file": file.path, "index": index},
@@ -113,14 +114,13 @@ def _cut_before(file: IndexFile, index: int, fs: FileSystem) -> None:
     directory = LogDirectory(fs, str(PurePath(file.path).parents[3]))
     newer = [path for first_index, path in directory.index_files() if first_index > file.first_index]
     # Remove the newest file first, so that a crash leaves no gap.
-    for path in reversed(newer):
-        directory.remove_files([path])
+    directory.remove_files(newer[::-1])
     if file.first_index + file.count > index:
         file.truncate(index - file.first_index)
     file.begin()
 
 
-def _mend_entry(file: IndexFile, table: array[int], entry: EntryBatch) -> bool:
+def _repair_entry(file: IndexFile, table: array[int], entry: EntryBatch) -> bool:
     position = entry.first_index - file.first_index
     start = table[position - 1] if position else 0
     end = start + entry.size

@@ -1,15 +1,14 @@
-"""Check all files of a peer, and find out what its next start would do about them. Nothing is changed.
+"""Verify a peer's files and predict what its next startup will do, without modifying anything.
 
-A log is opened on a `OverlayFileSystem`, by the code that a peer uses, but this does not stop at the first error. So a
-peer starts with whatever is called good here.
+The log is opened on an `OverlayFileSystem` by the same code that a peer uses, except that it continues past errors. A
+peer therefore starts with any data that passes here.
 
-Each finding is one of these:
+Findings have one of these severities:
 
-- BAD: damage. A peer does not start with it, or stops when it reads it. But it fetches damaged entries that have a
-  checksum from the other peers (`zmqraft.server.runtime.repair`), and skips those below its snapshot.
-- TORN: left by a crash or a kill and never acknowledged, or harmless for another reason. The next start removes or
-  repairs it.
-- UNKNOWN: there is no checksum, because zmq-raft or an early version of ours wrote it. Its structure is right.
+- BAD: corruption. A peer fails to start, or stops on reading it. However, it fetches corrupt entries that have a
+  checksum from other peers (`zmqraft.server.runtime.repair`), and skips those below its snapshot.
+- TORN: an unacknowledged write left by a crash, or another harmless defect. The next startup removes or repairs it.
+- UNKNOWN: structurally valid, but written without a checksum by zmq-raft or an early zmqraft version.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord, TornRecord
 
-#: How often the files are checked before a finding counts, since a running peer may be writing to them.
+#: Maximum number of verification passes. A running peer's writes can cause transient findings.
 _ATTEMPTS: Final = 3
 
 
 class Severity(Enum):
-    """How bad a finding is; see the module docstring."""
+    """The severity of a finding, in ascending order; see the module docstring."""
 
     UNKNOWN = "unknown"
     TORN = "torn"
@@ -52,7 +51,7 @@ class Severity(Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """Something wrong in a file: what, the offset in bytes, and the index of the first entry that it is about."""
+    """A problem in a file, with its byte offset and the index of the first affected entry."""
 
     severity: Severity
     text: str
@@ -62,7 +61,7 @@ class Finding:
 
 @dataclass
 class FileReport:
-    """All findings about a file, and its values, with names as in JSON."""
+    """The findings for one file, and its header fields keyed by their JSON names."""
 
     kind: Kind
     path: str
@@ -76,18 +75,18 @@ class FileReport:
         return max((finding.severity for finding in self.findings), key=ranks.index, default=None)
 
     def add(self, finding: Finding) -> None:
-        """Add a finding, unless there is one with this severity at the same place."""
+        """Add a finding unless one with the same severity and location exists."""
         known = {(other.severity, other.offset, other.index) for other in self.findings}
         if (finding.severity, finding.offset, finding.index) not in known:
             self.findings.append(finding)
 
     def add_error(self, error: CorruptionError) -> None:
-        """Add an error as damage."""
+        """Add a corruption error as a BAD finding."""
         self.add(Finding(Severity.BAD, corruption_detail(error), error.offset, error.index))
 
     @contextlib.contextmanager
-    def noting(self) -> Iterator[None]:
-        """Add any error in this context."""
+    def catching(self) -> Iterator[None]:
+        """Record storage errors raised in the ``with`` block as BAD findings."""
         try:
             yield
         except CorruptionError as error:
@@ -97,10 +96,15 @@ class FileReport:
 
 
 def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[FileReport]:
-    """Check a data directory, a log, an index file, a snapshot or a state file. Return a report for each file.
+    """Verify a data directory, log, index file, snapshot or state file.
 
-    A peer may be running on it, so a finding counts only if it is found again. Raises StorageError if the path has
-    nothing of a peer, or cannot be listed.
+    A running peer may be writing to the files, so a finding is reported only if it is reproducible.
+
+    Returns:
+        One report per file.
+
+    Raises:
+        StorageError: The path holds no peer data or cannot be listed.
     """
     path = str(PurePath(path))
     reports = _verify_once(fs, path)
@@ -150,13 +154,13 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
     return reports + [_verify_state(fs, file.path) for file in files if file.kind is Kind.STATE]
 
 
-# --- the small files ------------------------------------------------------------------------------------------------
+# --- snapshots and state files ----------------------------------------------------------------------------------------
 
 
 def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFile | None]:
     report = FileReport(Kind.SNAPSHOT, path)
     snapshot: SnapshotFile | None = None
-    with report.noting():
+    with report.catching():
         snapshot = SnapshotFile.open(path, fs=fs)
         report.values = {"index": snapshot.index, "term": snapshot.term, "dataSize": snapshot.size}
         if not snapshot.has_checksum:
@@ -167,7 +171,7 @@ def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFil
 
 def _verify_state(fs: FileSystem, path: str) -> FileReport:
     report = FileReport(Kind.STATE, path)
-    with report.noting():
+    with report.catching():
         size, content = read_state_file(fs, path)
         for found in content:
             if isinstance(found, CorruptionError):
@@ -177,51 +181,51 @@ def _verify_state(fs: FileSystem, path: str) -> FileReport:
                 text += f" ({found.reason}); the next start ignores them"
                 report.add(Finding(Severity.TORN, text, found.offset))
         records = [found for found in content if isinstance(found, StateRecord)]
-        unproved = [record.offset for record in records if not record.has_checksum]
+        unverified = [record.offset for record in records if not record.has_checksum]
         report.values = {"records": len(records), "fileSize": size}
-        if unproved:
-            text = f"no checksum for {len(unproved)} of {len(records)} records"
-            report.add(Finding(Severity.UNKNOWN, text, unproved[0]))
+        if unverified:
+            text = f"no checksum for {len(unverified)} of {len(records)} records"
+            report.add(Finding(Severity.UNKNOWN, text, unverified[0]))
     return report
 
 
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
-class _Collected(Findings):
-    """Adds everything that is found while a log is opened to the reports of its files."""
+class _Collector(Findings):
+    """Collects the findings from opening a log into per-file reports."""
 
     def __init__(self, paths: Iterable[str]) -> None:
         self.reports = {path: FileReport(Kind.INDEX, path) for path in paths}
 
-    def repaired(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
+    def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
         # Some repairs are about the log as a whole.
         report = self.reports.setdefault(path, FileReport(Kind.LOG, path))
         report.add(Finding(Severity.TORN, f"the next start repairs this by {repair}", offset, index))
 
-    def damaged(self, error: CorruptionError) -> None:
-        self.is_damaged = True
-        self.passed_over(error)
+    def on_corruption(self, error: CorruptionError) -> None:
+        self.is_corrupt = True
+        self.on_ignored(error)
 
-    def passed_over(self, error: CorruptionError) -> None:
+    def on_ignored(self, error: CorruptionError) -> None:
         # An error about the snapshot names no index file.
         path = error.path if error.path in self.reports else list(self.reports)[-1]
         self.reports[path].add_error(error)
 
     @contextlib.contextmanager
     def checking(self, path: str) -> Iterator[None]:
-        with self.reports[path].noting():
+        with self.reports[path].catching():
             try:
                 yield
             except (CorruptionError, OSError):
-                self.is_damaged = True
+                self.is_corrupt = True
                 raise
 
-    def checked(self, file: IndexFile, unproved: list[range]) -> None:
+    def on_checked(self, file: IndexFile, unverified: list[range]) -> None:
         report = self.reports[file.path]
         report.values = {"firstIndex": file.first_index, "lastIndex": file.last_index, "dataSize": file.data_size}
-        if unproved:
-            first, count = unproved[0].start, sum(map(len, unproved))
+        if unverified:
+            first, count = unverified[0].start, sum(map(len, unverified))
             text = f"no checksum for {count} of {file.count} entries, the first of them {first}"
             report.add(Finding(Severity.UNKNOWN, text, file.file_offset(first), first))
 
@@ -229,34 +233,37 @@ class _Collected(Findings):
 def _verify_log(
     fs: FileSystem, path: str, files: list[tuple[int, str]], snapshot: SnapshotBase | None
 ) -> dict[str, FileReport]:
-    """Check these files of a log. Without a snapshot, the log may begin anywhere."""
-    found = _Collected(file for _, file in files)
+    """Verify these files of a log. Without a snapshot, the log may start at any index."""
+    found = _Collector(file for _, file in files)
     directory, snapshot = LogDirectory(OverlayFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
     try:
         open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), found).close()
     except CorruptionError as error:
-        found.damaged(error)
+        found.on_corruption(error)
     except OSError:
-        # Setting a log aside makes a file, which a shadow refuses.
+        # Archiving a log creates a marker file, which the overlay rejects.
         pass
     return found.reports
 
 
 def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
-    """Check one file. It can only be torn if no later file in its log has entries, so the last two are opened, too."""
+    """Verify one file. It can be torn only if no later file has entries, so the log's last two are opened too."""
     parents = PurePath(path).parents
     files: list[tuple[int, str]] = []
     if len(parents) >= 4:
         with contextlib.suppress(OSError, CorruptionError):
             files = LogDirectory(fs, str(parents[3])).index_files()
-    here = [file for file in files if file[1] == path]
-    if here:
-        here += [file for file in files[-2:] if file > here[0]]
+    selected = [file for file in files if file[1] == path]
+    if selected:
+        selected += [file for file in files[-2:] if file > selected[0]]
     else:
-        # The file was copied to another place.
+        # The file is not part of a log directory.
         report = FileReport(Kind.INDEX, path)
-        with report.noting(), contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as opened:
-            here = [(opened.first_index, path)]
-        if not here:
+        with (
+            report.catching(),
+            contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as opened,
+        ):
+            selected = [(opened.first_index, path)]
+        if not selected:
             return report
-    return _verify_log(fs, path, here, None)[path]
+    return _verify_log(fs, path, selected, None)[path]

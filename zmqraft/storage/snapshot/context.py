@@ -1,17 +1,16 @@
-"""The configuration and the request ids that travel with a snapshot, in segments of its file that zmq-raft skips.
+"""The snapshot context: the configuration and request ids, stored in segments that zmq-raft skips.
 
-On disk, between CRCS and DATA (docs/protocol.md, "Context segments"; integers least significant byte first)::
+On disk, between CRCS and DATA (docs/protocol.md, "Context segments"; integers are little-endian)::
 
     CONF  MessagePack map: index (of the CONFIG entry, 0 for none), peers (as in CONFIG entries), ours (true if no
           member ran zmq-raft)
-    REQS  4 bytes version 1; 8 bytes: request ids from this time (seconds since the epoch) or earlier may be forgotten;
-          then for each remembered id of an entry up to the snapshot's index, oldest first, its 12 bytes and 8 bytes for
-          the index of the entry
+    REQS  version 1 (4 bytes); the expiry watermark of request ids in seconds since the epoch (8 bytes); then, in log
+          order up to the snapshot's index, each retained id (12 bytes) and its log index (8 bytes)
 
-CONF is missing if the configuration is unknown, and REQS if there are no ids. Snapshots of zmq-raft have neither.
+CONF is omitted if the configuration is unknown, and REQS if there are no ids. zmq-raft snapshots have neither.
 
-A segment that cannot be decoded counts as damage. Without its configuration or its request ids, a peer might lose
-updates or apply one twice.
+An undecodable segment is corruption: without the configuration or the request ids, a peer could lose a write or apply
+it twice.
 """
 
 from __future__ import annotations
@@ -24,11 +23,9 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import CorruptionError, RemoteProtocolError, shown
 from zmqraft.protocol import decode_json, encode_json
-from zmqraft.storage.fs.token_file import REMEDY, Segment, damage, encode_segment
+from zmqraft.storage.fs.token_file import REMEDY, Segment, corruption_error, encode_segment
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.state.raft_persistence import check_peers
-
-__all__ = ["check_receivable", "decode_context", "encode_context", "parse_context"]
 
 _CONF: Final = b"CONF"
 _REQS: Final = b"REQS"
@@ -39,9 +36,10 @@ _REQS_HEAD: Final = struct.Struct("<IQ")
 
 
 def check_receivable(current: SnapshotBase, index: int, term: int, size: int, context: SnapshotContext) -> None:
-    """Raise ValueError if a log with the snapshot ``current`` cannot receive this one.
+    """Validate the metadata of an incoming snapshot, rejecting anything that would be corruption on disk.
 
-    Whatever would count as damage on the disk is refused here.
+    Raises:
+        ValueError: The metadata is invalid, or the snapshot does not supersede ``current``.
     """
     if not current.index < index <= INTEGER_MAX:
         raise ValueError(f"the snapshot (index {index}) is not newer than that of the log (index {current.index})")
@@ -56,12 +54,12 @@ def check_receivable(current: SnapshotBase, index: int, term: int, size: int, co
             f"a snapshot up to entry {index} cannot contain the configuration of entry {context.peers_index}"
         )
     if not 0 <= context.requests_forgotten_until <= INTEGER_MAX:
-        raise ValueError(f"a time must be 0 to {INTEGER_MAX} s, not {context.requests_forgotten_until}")
+        raise ValueError(f"a timestamp must be 0 to {INTEGER_MAX} s, not {context.requests_forgotten_until}")
     RequestIndex().add_packed(context.request_ids, index)
 
 
 def encode_context(context: SnapshotContext) -> bytes:
-    """Return the segments, one after the other."""
+    """Encode a context as concatenated segments."""
     parts = []
     if context.peers is not None:
         peers = check_peers(context.peers)
@@ -74,7 +72,7 @@ def encode_context(context: SnapshotContext) -> bytes:
 
 
 def parse_context(data: bytes) -> SnapshotContext:
-    """Decode what `encode_context` returned on another peer. Raises RemoteProtocolError."""
+    """Decode a context received from another peer, or raise RemoteProtocolError."""
     segments: dict[bytes, Segment] = {}
     offset = 0
     while offset < len(data):
@@ -93,10 +91,7 @@ def parse_context(data: bytes) -> SnapshotContext:
 
 
 def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[[int, int], bytes]) -> SnapshotContext:
-    """Decode the context from the segments of the file ``path``. ``read`` takes a size and an offset.
-
-    Raises CorruptionError, OSError.
-    """
+    """Decode the context segments of the file ``path`` using ``read(size, offset)``, or raise CorruptionError."""
     peers, peers_index, is_zmqraft = None, 0, False
     if (segment := segments.get(_CONF)) is not None:
         try:
@@ -105,12 +100,14 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
                 raise ValueError(f"not a configuration with its index: {shown(value)}")
             peers, peers_index, is_zmqraft = check_peers(value.get("peers")), value["index"], value.get("ours") is True
         except (ValueError, RemoteProtocolError) as error:
-            raise damage(path, f"bad configuration at offset {segment.offset}: {error}", segment.offset) from None
+            raise corruption_error(
+                path, f"bad configuration at offset {segment.offset}: {error}", segment.offset
+            ) from None
     request_ids, forgotten_until = b"", 0
     if (segment := segments.get(_REQS)) is not None:
         data = read(segment.length, segment.offset)
         if len(data) < _REQS_HEAD.size or _REQS_HEAD.unpack_from(data)[0] != _VERSION:
-            raise damage(path, f"bad request ids at offset {segment.offset}", segment.offset)
+            raise corruption_error(path, f"bad request ids at offset {segment.offset}", segment.offset)
         forgotten_until = _REQS_HEAD.unpack_from(data)[1]
         request_ids = data[_REQS_HEAD.size :]
     return SnapshotContext(peers, peers_index, request_ids, forgotten_until, is_zmqraft)

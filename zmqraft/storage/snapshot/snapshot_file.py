@@ -1,21 +1,20 @@
-"""The snapshot file: the state of a state machine after all entries up to an index.
+"""The snapshot file: a state machine's state after applying all entries up to an index.
 
-On disk (docs/protocol.md, "Snapshot files"; integers least significant byte first)::
+On disk (docs/protocol.md, "Snapshot files"; integers are little-endian)::
 
-    SNAP  28 bytes: version 1, index (8 bytes), term (8 bytes), size of the data (8 bytes)
+    SNAP  28 bytes: version 1, index (8 bytes), term (8 bytes), data size (8 bytes)
     META  MessagePack map: created, hostname
-    CRCS  8 bytes: version 1, and a checksum: the CRC32C of everything before the data, with zeros in place of this
-          number, continued over the 4 bytes of the data's own CRC32C; not in a snapshot that zmq-raft or an early
-          version wrote
-    CONF, REQS  the configuration and the request ids at the index, see `snapshot_context`
-    ...   segments that this version does not know
+    CRCS  8 bytes: version 1 and a checksum, the CRC32C of the header (with this field zeroed) followed by the 4-byte
+          CRC32C of the data; absent in snapshots from zmq-raft or early zmqraft versions
+    CONF, REQS  the configuration and request ids at the index; see context.py
+    ...   unknown segments
     DATA  length 0; the data follows, to the end of the file
 
-Opening a snapshot reads all of it and compares it with the checksum, if there is one. The CRC32C of each block of data
-stays in memory, so a later read notices if the file has changed since.
+Opening a snapshot reads all of it and verifies the checksum, if any. Per-block CRCs stay in memory, so later reads
+detect changes to the file.
 
-A snapshot is written under a temporary name and replaces the old one only when it is complete and durable. A
-reader that has the old one open can continue.
+A snapshot is written under a temporary name and replaces the old one only once it is complete and durable. Readers of
+the old one are unaffected.
 """
 
 from __future__ import annotations
@@ -33,13 +32,18 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX, ROTATED_FILES_MAX
 from zmqraft.errors import StorageError
 from zmqraft.storage.checksums import crc32c
-from zmqraft.storage.fs.failure import FailStop, describe, explained
+from zmqraft.storage.fs.failure import FailStop, describe, wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
-from zmqraft.storage.fs.token_file import Segment, damage, encode_meta, encode_segment, read_meta, read_segments
+from zmqraft.storage.fs.token_file import (
+    Segment,
+    corruption_error,
+    encode_meta,
+    encode_segment,
+    read_meta,
+    read_segments,
+)
 from zmqraft.storage.snapshot.context import decode_context, encode_context
-
-__all__ = ["SnapshotFile", "SnapshotWriter"]
 
 _SNAP: Final = b"SNAP"
 _DATA: Final = b"DATA"
@@ -50,26 +54,34 @@ _HEAD: Final = struct.Struct("<IQQQ")
 #: Version, checksum.
 _CHECKSUM: Final = struct.Struct("<II")
 _CRC: Final = struct.Struct("<I")
-#: Data is compared with its checksums in blocks of this many bytes.
+#: Granularity of read verification, in bytes.
 _BLOCK_SIZE: Final = 65536
-#: How many blocks are read at once when a snapshot is opened.
+#: Blocks per read while opening a snapshot.
 _BLOCKS_READ: Final = 16
-#: How many bytes are written between two syncs, by default.
+#: Default number of bytes written between syncs.
 _SYNC_SIZE: Final = 1 << 18
 
 
 def _checksum(header: bytes, data_crc: int) -> int:
-    """Return the checksum of a snapshot, from its header with a checksum of 0 and the CRC32C of its data."""
+    """Compute a snapshot's checksum from its header (checksum field zeroed) and the CRC32C of its data."""
     return crc32c(_CRC.pack(data_crc), crc32c(header))
 
 
 class SnapshotFile(SnapshotBase):
-    """A complete snapshot on disk. It stays open until it is closed or no longer referenced."""
+    """A complete snapshot on disk. Create it with `open` or `create`.
+
+    The file stays open until the object is closed or garbage-collected.
+
+    Attributes:
+        path: The file's current path.
+        data_offset: Start of the data, in bytes from the start of the file.
+        meta: The META map, with the keys ``created`` and ``hostname``.
+        has_checksum: Whether the file has a checksum. If so, it was verified on opening.
+    """
 
     index = term = size = 0
 
     def __init__(self, fs: FileSystem, path: str) -> None:
-        """Use `open` instead."""
         self._fs = fs
         self.path = path
         self._handle: int | None = fs.open(path)
@@ -78,7 +90,6 @@ class SnapshotFile(SnapshotBase):
         self.data_offset = 0
         self.meta: dict[str, Any] = {}
         self._segments: dict[bytes, Segment] = {}
-        #: Whether the file has a checksum. If so, it matched when the snapshot was opened.
         self.has_checksum = False
         # The CRC32C of each block of data when the snapshot was opened or written.
         self._blocks = array("I")
@@ -86,12 +97,25 @@ class SnapshotFile(SnapshotBase):
 
     @classmethod
     def open(cls, path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> SnapshotFile:
-        """Open a snapshot and check all of it. Raises CorruptionError, FileNotFoundError, StorageError."""
+        """Open a snapshot and verify all of it.
+
+        Args:
+            path: The snapshot file.
+            fs: The file system to use.
+
+        Returns:
+            The open snapshot.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+            CorruptionError: The file is corrupt.
+            StorageError: The file cannot be read.
+        """
         return cls._open(str(path), fs, None)
 
     @classmethod
     def _open(cls, path: str, fs: FileSystem, written: tuple[array[int], int] | None) -> SnapshotFile:
-        """Open a snapshot. ``written`` are the CRC32Cs of its blocks and of all its data, if they are known."""
+        """Open a snapshot. ``written`` holds the block CRCs and the data CRC, if they are already known."""
         try:
             snapshot = cls(fs, path)
         except FileNotFoundError:
@@ -101,7 +125,7 @@ class SnapshotFile(SnapshotBase):
         try:
             with snapshot._reading():
                 snapshot._read_header()
-                snapshot._check_all(written)
+                snapshot._verify(written)
         except BaseException:
             snapshot.close()
             raise
@@ -109,32 +133,48 @@ class SnapshotFile(SnapshotBase):
 
     @classmethod
     def peek(cls, path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> tuple[int, int, int]:
-        """Return index, term and size of a snapshot, from its header alone. Raises CorruptionError, OSError."""
+        """Read only the header of a snapshot.
+
+        Args:
+            path: The snapshot file.
+            fs: The file system to use.
+
+        Returns:
+            ``(index, term, size)``, with the data size in bytes.
+
+        Raises:
+            CorruptionError: The header is corrupt.
+            OSError: The file cannot be read.
+        """
         with contextlib.closing(cls(fs, str(path))) as snapshot:
             snapshot._read_header()
             return snapshot.index, snapshot.term, snapshot.size
 
     def _reading(self) -> contextlib.AbstractContextManager[None]:
-        return explained(f"read the snapshot {self.path}")
+        return wrap_os_errors(f"read the snapshot {self.path}")
 
     def _read_header(self) -> None:
         path, fs, handle = self.path, self._fs, self._open_handle()
         self._segments = read_segments(fs, handle, path, _SNAP, _DATA)
         head = self._segments[_SNAP]
         if head.length < _HEAD.size:
-            raise damage(path, f"the length {head.length} at offset 4 is below {_HEAD.size}", 4)
+            raise corruption_error(path, f"the length {head.length} at offset 4 is below {_HEAD.size}", 4)
         version, self.index, self.term, self.size = _HEAD.unpack(fs.pread(handle, _HEAD.size, head.offset))
         if version != _VERSION:
-            raise damage(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
+            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
         if max(self.index, self.term, self.size) > INTEGER_MAX:
-            raise damage(path, f"index {self.index}, term {self.term} or size {self.size} is out of range", 12)
+            raise corruption_error(
+                path, f"index {self.index}, term {self.term} or size {self.size} is out of range", 12
+            )
         self.data_offset = self._segments[_DATA].offset
         end, file_size = self.data_offset + self.size, fs.size(handle)
         if file_size != end:
             problem = f"the file has {file_size} bytes where {end} are expected"
-            raise damage(path, f"{problem}, {self.size} of data from offset {self.data_offset}", min(file_size, end))
+            raise corruption_error(
+                path, f"{problem}, {self.size} of data from offset {self.data_offset}", min(file_size, end)
+            )
 
-    def _check_all(self, written: tuple[array[int], int] | None) -> None:
+    def _verify(self, written: tuple[array[int], int] | None) -> None:
         self.meta = read_meta(self._fs, self._open_handle(), self._segments)
         if written is None:
             data_crc = self._read_blocks()
@@ -142,8 +182,8 @@ class SnapshotFile(SnapshotBase):
             self._blocks, data_crc = written
         segment = self._segments.get(_CRCS)
         if segment is not None and segment.length == _CHECKSUM.size:
-            self._check(segment.offset, data_crc)
-        # Decode the context now, so that damage in it is found now.
+            self._verify_checksum(segment.offset, data_crc)
+        # Decode the context eagerly, so that corruption is detected on opening.
         context = decode_context(self.path, self._segments, self._read_segment)
         self._requests_forgotten_until = max(context.requests_forgotten_until, self.requests_unknown_until)
 
@@ -151,7 +191,7 @@ class SnapshotFile(SnapshotBase):
         return self._fs.pread(self._open_handle(), size, offset)
 
     def _read_blocks(self) -> int:
-        """Read all data, keep the CRC32C of each block, and return that of the whole."""
+        """Read all data, record the CRC32C of each block, and return the CRC32C of the whole."""
         data_crc = offset = 0
         while offset < self.size:
             data = memoryview(self._read(offset, min(_BLOCKS_READ * _BLOCK_SIZE, self.size - offset)))
@@ -160,18 +200,16 @@ class SnapshotFile(SnapshotBase):
             offset += len(data)
         return data_crc
 
-    def _check(self, offset: int, data_crc: int) -> None:
-        """Compare the snapshot with its checksum, whose segment has its data at ``offset``."""
+    def _verify_checksum(self, offset: int, data_crc: int) -> None:
+        """Verify the checksum in the segment whose data starts at ``offset``."""
         header = bytearray(self._fs.pread(self._open_handle(), self.data_offset, 0))
         version, stored = _CHECKSUM.unpack_from(header, offset)
         self.has_checksum = version == _VERSION
         _CHECKSUM.pack_into(header, offset, version, 0)
         if version == _VERSION and stored != _checksum(bytes(header), data_crc):
-            raise damage(
-                self.path,
-                f"the snapshot of index {self.index} does not match its checksum, stored at {offset + _CRC.size}",
-                offset + _CRC.size,
-            )
+            at = offset + _CRC.size
+            problem = f"the snapshot of index {self.index} does not match its checksum, stored at {at}"
+            raise corruption_error(self.path, problem, at)
 
     @classmethod
     def create(
@@ -185,7 +223,23 @@ class SnapshotFile(SnapshotBase):
         context: SnapshotContext | None = None,
         kept_max: int = ROTATED_FILES_MAX,
     ) -> SnapshotFile:
-        """Write a snapshot from chunks of data of any size, and put it in its place, like `SnapshotWriter`."""
+        """Write a snapshot and atomically replace the file at ``path``. A shortcut for `SnapshotWriter`.
+
+        Args:
+            path: The snapshot file.
+            index: Index of the last entry that the snapshot covers.
+            term: Term of that entry.
+            chunks: The data, in chunks of any size.
+            fs: The file system to use.
+            context: The configuration and request ids at ``index``.
+            kept_max: Number of replaced snapshots to keep under timestamped names.
+
+        Returns:
+            The new snapshot, open for reading.
+
+        Raises:
+            StorageFailedError: A write or sync failed.
+        """
         with SnapshotWriter(path, index, term, fs=fs, context=context, kept_max=kept_max) as writer:
             for chunk in chunks:
                 writer.write(chunk)
@@ -193,14 +247,14 @@ class SnapshotFile(SnapshotBase):
 
     @property
     def requests_unknown_until(self) -> int:
-        """The time up to which request ids may be missing, in seconds since the epoch; 0 for our own snapshots.
+        """The time up to which request ids may be missing, in seconds since the epoch; 0 for zmqraft snapshots.
 
-        A snapshot of zmq-raft does not contain the request ids of its entries, but none is younger than the file.
+        A zmq-raft snapshot omits the request ids of its entries, but none of them is newer than the file.
         """
         if _CRCS in self._segments or not self.index:
             return 0
         try:
-            created = datetime.fromisoformat(str(self.meta.get("created")).replace("Z", "+00:00"))
+            created = datetime.fromisoformat(str(self.meta.get("created")))
             return max(int(created.timestamp()) + 1, 0)
         except (ValueError, OverflowError):
             return 0
@@ -215,11 +269,11 @@ class SnapshotFile(SnapshotBase):
         return self._requests_forgotten_until
 
     def read(self, offset: int, size: int) -> bytes:
-        wanted = min(size, self.size - offset)
-        if wanted <= 0:
+        length = min(size, self.size - offset)
+        if length <= 0:
             return b""
         first = offset // _BLOCK_SIZE
-        stop = -(-(offset + wanted) // _BLOCK_SIZE)
+        stop = -(-(offset + length) // _BLOCK_SIZE)
         start = first * _BLOCK_SIZE
         with self._reading():
             data = self._read(start, min(stop * _BLOCK_SIZE, self.size) - start)
@@ -227,24 +281,17 @@ class SnapshotFile(SnapshotBase):
         for block in range(first, stop):
             at = block * _BLOCK_SIZE - start
             if crc32c(view[at : at + _BLOCK_SIZE]) != self._blocks[block]:
-                raise damage(
-                    self.path,
-                    f"the data from offset {self.data_offset + start + at} on, of the snapshot of index "
-                    f"{self.index}, has changed since it was opened",
-                    self.data_offset + start + at,
-                )
-        return data if wanted == len(data) else data[offset - start : offset - start + wanted]
+                at += self.data_offset + start
+                problem = f"the data from offset {at} on, of the snapshot of index {self.index}, has changed"
+                raise corruption_error(self.path, f"{problem} since it was opened", at)
+        return data if length == len(data) else data[offset - start : offset - start + length]
 
     def _read(self, offset: int, size: int) -> bytes:
-        """Read data that must exist. Raises CorruptionError if the file was cut since it was opened, OSError."""
+        """Read exactly ``size`` bytes, or raise CorruptionError if the file was truncated since opening."""
         data = self._fs.pread(self._open_handle(), size, self.data_offset + offset)
         if len(data) != size:
-            raise damage(
-                self.path,
-                f"the file ends at {self.data_offset + offset + len(data)}, before the end of its data at "
-                f"{self.data_offset + self.size}",
-                self.data_offset + offset + len(data),
-            )
+            end, expected = self.data_offset + offset + len(data), self.data_offset + self.size
+            raise corruption_error(self.path, f"the file ends at {end}, before the end of its data at {expected}", end)
         return data
 
     def _open_handle(self) -> int:
@@ -261,10 +308,25 @@ class SnapshotFile(SnapshotBase):
 
 
 class SnapshotWriter(FailStop):
-    """Writes a snapshot piece by piece under a temporary name. `finish` puts it in its place.
+    """Streams a snapshot to a temporary file, which `finish` renames into place.
 
-    Leaving the ``with`` block without `finish` removes the temporary file. One that a crash has left is overwritten.
-    Every method raises StorageFailedError if a write or sync fails.
+    Leaving the ``with`` block without calling `finish` removes the temporary file. One left by a crash is overwritten.
+
+    Args:
+        path: The final path of the snapshot.
+        index: Index of the last entry that the snapshot covers.
+        term: Term of that entry.
+        fs: The file system to use.
+        context: The configuration and request ids at ``index``.
+        kept_max: Number of replaced snapshots to keep under timestamped names.
+        sync_size: Bytes written between syncs. This bounds how long another thread's log sync can be delayed.
+
+    Attributes:
+        size: Bytes of data written so far.
+
+    Raises:
+        ValueError: The index or term is out of range.
+        StorageFailedError: The temporary file cannot be created.
     """
 
     def __init__(
@@ -278,12 +340,6 @@ class SnapshotWriter(FailStop):
         kept_max: int = ROTATED_FILES_MAX,
         sync_size: int = _SYNC_SIZE,
     ) -> None:
-        """Begin a snapshot that will be at ``path``, with the ``context`` that travels with it.
-
-        Replaced snapshots are kept under rotated names,
-        ``kept_max`` of them. After every ``sync_size`` bytes the file is synced, so that another thread's sync of the
-        log never has to wait for more than that.
-        """
         self._path = str(path)
         self._temporary_path = self._path + TEMPORARY_SUFFIX
         super().__init__(f"the snapshot {self._temporary_path}")
@@ -293,16 +349,15 @@ class SnapshotWriter(FailStop):
         self.index = index
         self.term = term
         self._kept_max = kept_max
-        #: The number of bytes of data written so far.
         self.size = 0
         self._synced_size = 0
         self._sync_size = sync_size
         self._handle: int | None = None
         self._meta = encode_meta(fs)
-        self._rest = b"".join((encode_context(context or SnapshotContext()), encode_segment(_DATA)))
+        self._header_suffix = b"".join((encode_context(context or SnapshotContext()), encode_segment(_DATA)))
         self._data_crc = 0
         self._blocks = array("I")
-        header = self._front(0) + self._rest
+        header = self._header_prefix(0) + self._header_suffix
         self._data_offset = len(header)
         with self.writing("create it"):
             self._handle = fs.open(self._temporary_path, write=True, truncate=True)
@@ -312,8 +367,8 @@ class SnapshotWriter(FailStop):
                 self._close()
                 raise
 
-    def _front(self, checksum: int) -> bytes:
-        """Return the header up to the context. Its size and checksum are only known at the end."""
+    def _header_prefix(self, checksum: int) -> bytes:
+        """Encode the header up to the context. The size and checksum in it are final only in `finish`."""
         head = encode_segment(_SNAP, _HEAD.pack(_VERSION, self.index, self.term, self.size))
         return b"".join((head, self._meta, encode_segment(_CRCS, _CHECKSUM.pack(_VERSION, checksum))))
 
@@ -323,7 +378,14 @@ class SnapshotWriter(FailStop):
         return self._handle
 
     def write(self, chunk: bytes | memoryview) -> None:
-        """Append data of any size. It is written and synced in pieces of bounded size."""
+        """Append data.
+
+        Args:
+            chunk: Data of any size. It is written and synced in pieces of at most ``sync_size`` bytes.
+
+        Raises:
+            StorageFailedError: A write or sync failed.
+        """
         handle = self._open_handle()
         view = memoryview(chunk).cast("B")
         for start in range(0, len(view), self._sync_size):
@@ -334,10 +396,10 @@ class SnapshotWriter(FailStop):
                 if self.size - self._synced_size >= self._sync_size:
                     self._fs.fdatasync(handle)
                     self._synced_size = self.size
-            self._note(piece)
+            self._update_checksums(piece)
 
-    def _note(self, piece: memoryview) -> None:
-        """Update the checksums with the piece that was written last."""
+    def _update_checksums(self, piece: memoryview) -> None:
+        """Update the checksums with the piece just written."""
         self._data_crc = crc32c(piece, self._data_crc)
         at = self.size - len(piece)
         start = 0
@@ -350,20 +412,26 @@ class SnapshotWriter(FailStop):
             start = stop
 
     def finish(self) -> SnapshotFile:
-        """Make the snapshot durable, put it in its place, and return it.
+        """Sync the snapshot and rename it into place.
 
-        Later reads are compared with what was written.
+        Returns:
+            The snapshot, open for reading. Reads are verified against what was written.
+
+        Raises:
+            StorageFailedError: A write or sync failed.
         """
         handle = self._open_handle()
         with self.writing("finish it"):
-            self._fs.pwrite(handle, self._front(_checksum(self._front(0) + self._rest, self._data_crc)), 0)
+            self._fs.pwrite(
+                handle, self._header_prefix(_checksum(self._header_prefix(0) + self._header_suffix, self._data_crc)), 0
+            )
             self._fs.fdatasync(handle)
             self._close()
             replace_file(self._fs, self._temporary_path, self._path, kept_max=self._kept_max)
         return SnapshotFile._open(self._path, self._fs, (self._blocks, self._data_crc))
 
     def abort(self) -> None:
-        """Give up and remove the temporary file. Does nothing if the snapshot is finished."""
+        """Discard the temporary file. Does nothing after `finish`."""
         if self._handle is not None:
             self._close()
             try:

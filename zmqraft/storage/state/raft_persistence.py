@@ -1,8 +1,7 @@
-"""The two state files: ``raft.pers`` with the term, vote and configuration of a peer, which it must never forget, and
-``state.pers`` with the last index that a broadcasting state machine has applied.
+"""A peer's two state files (docs/protocol.md, "State files").
 
-docs/protocol.md, "State files", explains the keys. Within a term, a vote is never withdrawn or given to another
-candidate.
+``raft.pers`` holds the term, vote and configuration, which a peer must never lose. ``state.pers`` holds the last index
+applied by a broadcasting state machine.
 """
 
 from __future__ import annotations
@@ -22,16 +21,16 @@ from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, StateRecor
 
 
 def check_vote(stored: tuple[int, str | None], current_term: int, voted_for: str | None) -> None:
-    """Raise ValueError if this term and vote must not follow the stored ones (Raft paper, section 5.2)."""
+    """Raise ValueError if the term would decrease, or a vote would change within its term (Raft paper, §5.2)."""
     stored_term, stored_vote = stored
     if current_term < stored_term:
-        raise ValueError(f"the term cannot go back from {stored_term} to {current_term}")
+        raise ValueError(f"the term cannot decrease from {stored_term} to {current_term}")
     if current_term == stored_term and stored_vote is not None and voted_for != stored_vote:
         raise ValueError(f"the vote of term {current_term} is {stored_vote!r}; it cannot become {voted_for!r}")
 
 
 def cluster_hash(secret: bytes) -> str:
-    """Return what identifies a cluster's secret in its files: the first 16 hexadecimal digits of its SHA-256."""
+    """Return the fingerprint of a cluster's secret: the first 16 hex digits of its SHA-256."""
     return hashlib.sha256(secret).hexdigest()[:16]
 
 
@@ -60,7 +59,7 @@ def _indexes(value: object) -> dict[str, int]:
 
 
 def check_peers(value: object) -> PeersValue:
-    """Return a configuration in its canonical form. Raises ValueError if it is not one."""
+    """Return a configuration in canonical form, or raise ValueError if it is invalid."""
     if isinstance(value, Mapping):
         keys, consumers = set(value) - {"consumers"}, value.get("consumers")
         if keys not in ({"old", "new"}, {"peers"}):
@@ -77,7 +76,7 @@ def _request_id(value: object) -> bytes:
 
 
 _RAFT_FIELDS: Final[Mapping[str, Field]] = {
-    "currentTerm": Field(0, decode_integer, encode_integer, rises=True),
+    "currentTerm": Field(0, decode_integer, encode_integer, monotonic=True),
     "votedFor": Field(None, _text, _text, nullable=True),
     "peers": Field(None, check_peers, check_peers),
     "peersUpdateRequest": Field(None, _request_id, request_id_to_base64, nullable=True),
@@ -90,22 +89,16 @@ _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_inte
 
 
 def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | TornRecord | CorruptionError]]:
-    """Return the size of a state file, and everything in it, like `read_records`. Raises OSError.
-
-    The name of the file tells its kind.
-    """
-    handle = fs.open(path)
-    try:
+    """Return a state file's size and the output of `read_records`. The file name selects the schema."""
+    with fs.opened(path) as handle:
         size, content = fs.size(handle), fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
-    finally:
-        fs.close(handle)
     if PurePath(path).name.startswith("state."):
         return size, list(read_records(path, content, _STATE_FIELDS, always_durable=False))
     return size, list(read_records(path, content, _RAFT_FIELDS, always_durable=True))
 
 
 class RaftPersistence(FilePersistence, PersistenceBase):
-    """Term, vote and configuration of a peer in a file. Use `RaftPersistence.open` to get one."""
+    """A peer's term, vote and configuration, stored in a file. Create it with `open`."""
 
     _has_secret = False
 
@@ -119,20 +112,33 @@ class RaftPersistence(FilePersistence, PersistenceBase):
         size_max: int = STATE_FILE_SIZE_MAX,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> RaftPersistence:
-        """Open the state of the peer ``peer_id`` in the cluster with the secret ``cluster``, or make an empty one.
+        """Open or create a peer's state file.
 
-        Raises ConfigurationError if the file belongs to another peer or cluster, CorruptionError if it is damaged, and
-        StorageError if it cannot be opened or made. A file that only zmq-raft has written does not say whose it is, and
-        is accepted.
+        A file written only by zmq-raft records no owner and is always accepted.
+
+        Args:
+            path: The state file, usually ``raft.pers``.
+            peer_id: The id of the peer that owns the file.
+            cluster: The cluster's secret. Only its hash is stored.
+            size_max: The file is rotated before it would exceed this many bytes.
+            fs: The file system to use.
+
+        Returns:
+            The open state file.
+
+        Raises:
+            ConfigurationError: The file belongs to another peer or cluster.
+            CorruptionError: The file is corrupt.
+            StorageError: The file cannot be opened or created.
         """
-        marks = {"peerId": peer_id, "clusterHash": cluster_hash(cluster)}
-        state = cls(path, _RAFT_FIELDS, marks=marks, size_max=size_max, fs=fs)
+        identity = {"peerId": peer_id, "clusterHash": cluster_hash(cluster)}
+        state = cls(path, _RAFT_FIELDS, identity=identity, size_max=size_max, fs=fs)
         state._has_secret = bool(cluster)
         return state
 
     @property
     def is_identified(self) -> bool:
-        return self._has_secret and self._marks_stored
+        return self._has_secret and self._identity_stored
 
     @property
     def current_term(self) -> int:
@@ -177,23 +183,41 @@ class RaftPersistence(FilePersistence, PersistenceBase):
 
 
 class StatePersistence(FilePersistence):
-    """The index of the last entry that a state machine has applied, in a file."""
+    """The last index applied by a state machine, stored in a file. Create it with `open`."""
 
     @classmethod
     def open(
         cls, path: str | PurePath, *, size_max: int = STATE_FILE_SIZE_MAX, fs: FileSystem = OS_FILE_SYSTEM
     ) -> StatePersistence:
-        """Open the file, or make an empty one. Raises CorruptionError, StorageError."""
+        """Open or create the file.
+
+        Args:
+            path: The state file, usually ``state.pers``.
+            size_max: The file is rotated before it would exceed this many bytes.
+            fs: The file system to use.
+
+        Returns:
+            The open state file.
+
+        Raises:
+            CorruptionError: The file is corrupt.
+            StorageError: The file cannot be opened or created.
+        """
         return cls(path, _STATE_FIELDS, size_max=size_max, always_durable=False, fs=fs)
 
     @property
     def last_applied(self) -> int:
-        """The index that was stored last, or 0."""
+        """The most recently stored index, or 0."""
         return cast("int", self["lastApplied"])
 
     def update(self, last_applied: int, *, durable: bool = True) -> None:
-        """Store the index. Without ``durable``, a crash may bring back an earlier one.
+        """Store the last applied index.
 
-        Raises StorageFailedError if this or an earlier write failed.
+        Args:
+            last_applied: The index to store.
+            durable: Whether to sync. If False, a crash may revert to an earlier index.
+
+        Raises:
+            StorageFailedError: This or an earlier write failed.
         """
         self.store({"lastApplied": last_applied}, durable=durable)

@@ -1,21 +1,20 @@
-"""The records of a state file: encode one, and read all of them back, also from a damaged file.
+"""Encode and decode the records of a state file, distinguishing torn writes from corruption.
 
-The last key of each record is ``crc32c``. Its value is the CRC32C of all bytes of the record before the 4 bytes of that
-number. zmq-raft ignores this key. Its own records have no checksum and are accepted as they are.
+The last key of each record is ``crc32c``, the CRC32C of all bytes of the record before that 4-byte value. zmq-raft
+ignores the key. Its own records have no checksum and are accepted unverified.
 
-A crash can leave the following behind the last good record:
+After the last good record, a crash can leave:
 
-- a part of a record, if the file ends in it;
-- zeros, if the file system has stored the new size of the file, but not yet its data;
-- a part of a record and then zeros;
-- a record with a lost sector (512 bytes), which reads as zeros. The zeros begin with the record or with the sector.
+- a partial record at the end of the file;
+- zeros, if the file system persisted the new size but not the data;
+- a partial record followed by zeros;
+- a record with a lost 512-byte sector, which reads as zeros from the start of the record or of the sector.
 
-None of that was ever acknowledged. If each record is durable before the next one is written, only the last one can look
-like this. Anything else that is not a record, or does not match its checksum, is damage. So is a record whose last
-bytes are there, but not where the record should end: one of its bytes is damaged, and it may contain a vote.
+None of these was acknowledged. If each record is synced before the next is written, only the last one can be torn. Any
+other invalid record or checksum mismatch is corruption. So is a record whose trailer is present at the wrong position:
+one of its bytes is corrupt, and it may contain a vote.
 
-`read_records` yields every record in order, and an error for each place that is not a record. A peer stops at the first
-error, while a tool continues.
+`read_records` yields errors instead of raising them, because a peer stops at the first one while tools continue.
 """
 
 from __future__ import annotations
@@ -28,43 +27,46 @@ import msgpack
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import crc32c
 from zmqraft.storage.fs.failure import has_lost_sector
-from zmqraft.storage.fs.token_file import damage
+from zmqraft.storage.fs.token_file import corruption_error
 
 #: A larger file is not a state file.
 STATE_READ_SIZE_MAX: Final = 64 * 1024 * 1024
-#: More zeros than a value can end with: a float64 ends with at most 6. So these show that a record was torn.
+#: A float64 ends with at most 6 zero bytes, and no value with more. A longer run indicates a torn record.
 _ZEROS_TORN: Final = bytes(8)
-#: The end of each record of ours, before the 4 bytes of the checksum: the key, and the type of the number.
+#: A zmqraft record ends with this key and the uint32 type byte, followed by the 4-byte checksum.
 _CHECKSUM_KEY: Final = "crc32c"
 _TRAILER: Final = msgpack.packb(_CHECKSUM_KEY) + b"\xce"
 _CRC_SIZE: Final = 4
-#: Limits for one record, so that a damaged length cannot use much memory.
+#: Per-record limits, so that a corrupt length cannot exhaust memory.
 _LIMITS: Final = {"max_array_len": 65536, "max_map_len": 1024, "max_str_len": 1 << 20, "max_bin_len": 1 << 20}
 
 
 class Field(NamedTuple):
-    """A value in a state file.
+    """The schema of one value in a state file.
 
-    ``decode`` converts the stored value to the one in memory, and ``encode`` does the reverse. Both raise ValueError.
-    If the field is ``nullable``, None is stored as nil. Otherwise None only means that there is no value, and it is
-    never stored. If the field ``rises``, a value below the one before is damage.
+    Attributes:
+        default: The value before one is stored.
+        decode: Converts a stored value to its in-memory form. Raises ValueError if it is invalid.
+        encode: The inverse of ``decode``.
+        nullable: Whether None is stored as nil. Otherwise None means "unset" and is never stored.
+        monotonic: Whether a decrease indicates corruption.
     """
 
     default: Any
     decode: Callable[[Any], Any]
     encode: Callable[[Any], Any]
     nullable: bool = False
-    rises: bool = False
+    monotonic: bool = False
 
 
 def encode_record(record: Mapping[str, Any]) -> bytes:
-    """Return the bytes of a record, with its checksum."""
+    """Encode a record with its checksum."""
     data = msgpack.packb({**record, _CHECKSUM_KEY: 0xFFFFFFFF})[:-_CRC_SIZE]
     return b"".join((data, crc32c(data).to_bytes(_CRC_SIZE, "big")))
 
 
 def _checksum_problem(record: Mapping[Any, Any], data: bytes) -> str | None:
-    """Return what is wrong with the checksum of a record, or None. A record without a checksum is fine."""
+    """Describe a checksum mismatch, or return None. A record without a checksum passes."""
     if _CHECKSUM_KEY not in record:
         return None
     if not data[:-_CRC_SIZE].endswith(_TRAILER) or record[_CHECKSUM_KEY] != crc32c(data[:-_CRC_SIZE]):
@@ -73,13 +75,13 @@ def _checksum_problem(record: Mapping[Any, Any], data: bytes) -> str | None:
 
 
 def _ends_with_checksum(tail: bytes) -> bool:
-    """Return whether ``tail`` ends like a record of ours. One byte of that end may be damaged."""
+    """Return whether ``tail`` ends with a checksum trailer, allowing for one corrupt byte."""
     end = tail[-len(_TRAILER) - _CRC_SIZE : -_CRC_SIZE]
     return len(end) == len(_TRAILER) and sum(map(int.__ne__, end, _TRAILER)) <= 1
 
 
 class StateRecord(NamedTuple):
-    """A good record: its place in bytes, its content, and the decoded values of its fields."""
+    """A valid record: its byte range, raw content and decoded field values."""
 
     offset: int
     end: int
@@ -88,12 +90,12 @@ class StateRecord(NamedTuple):
 
     @property
     def has_checksum(self) -> bool:
-        """Whether the record had a checksum. If not, zmq-raft or an early version wrote it."""
+        """Whether the record has a checksum. Records from zmq-raft or early zmqraft versions have none."""
         return _CHECKSUM_KEY in self.content
 
 
 class TornRecord(NamedTuple):
-    """What a crash has left at the end of the file: where it begins, and why it counts as torn."""
+    """A torn write at the end of the file: its offset, and the evidence that it is torn."""
 
     offset: int
     reason: str
@@ -102,13 +104,18 @@ class TornRecord(NamedTuple):
 def read_records(
     path: str, content: bytes, fields: Mapping[str, Field], always_durable: bool
 ) -> Iterator[StateRecord | TornRecord | CorruptionError]:
-    """Yield everything in a file with this content, in order. If the content is too large, that is all.
+    """Parse the content of a state file.
 
-    Nothing follows a torn record, or damage that hides where the record ends. ``always_durable`` means that each record
-    was durable before the next one was written.
+    Parsing stops at a torn record, and at corruption that hides the end of a record. ``always_durable`` means that each
+    record was synced before the next was written.
+
+    Returns:
+        The records and errors in file order. An oversized file yields only an error.
     """
     if len(content) > STATE_READ_SIZE_MAX:
-        return iter([damage(path, f"a state file can have at most {STATE_READ_SIZE_MAX} bytes, not {len(content)}")])
+        return iter(
+            [corruption_error(path, f"a state file can have at most {STATE_READ_SIZE_MAX} bytes, not {len(content)}")]
+        )
     return _Reader(path, content, fields, always_durable).records()
 
 
@@ -118,8 +125,8 @@ class _Reader:
         self._content = content
         self._fields = fields
         self._always_durable = always_durable
-        # The last good values of the fields that must rise.
-        self._risen = {key: field.default for key, field in fields.items() if field.rises}
+        # The last valid value of each monotonic field.
+        self._latest = {key: field.default for key, field in fields.items() if field.monotonic}
 
     def records(self) -> Iterator[StateRecord | TornRecord | CorruptionError]:
         content = self._content
@@ -130,36 +137,36 @@ class _Reader:
             try:
                 record = unpacker.unpack()
             except msgpack.OutOfData:
-                yield self._cut_off(offset)
+                yield self._classify_truncated(offset)
                 return
             except (ValueError, TypeError, msgpack.UnpackException) as error:
-                yield self._no_record(offset, f"not MessagePack ({error})")
+                yield self._classify_invalid(offset, f"not MessagePack ({error})")
                 return
             end = unpacker.tell()
-            found = self._record(offset, end, record)
-            yield found
-            if isinstance(found, TornRecord):
+            item = self._record(offset, end, record)
+            yield item
+            if isinstance(item, TornRecord):
                 return
             offset = end
 
     def _record(self, offset: int, end: int, record: object) -> StateRecord | TornRecord | CorruptionError:
         if not isinstance(record, dict):
-            return self._no_record(offset, f"not a map but {record!r:.40}")
+            return self._classify_invalid(offset, f"not a map but {record!r:.40}")
         problem = _checksum_problem(record, self._content[offset:end])
         if problem is not None:
-            return self._no_record(offset, problem)
+            return self._classify_invalid(offset, problem)
         values: dict[str, Any] = {}
         for key, stored in record.items():
-            problem = self._take(values, key, stored)
+            problem = self._decode_field(values, key, stored)
             if problem is not None:
-                return self._no_record(offset, problem)
-        self._risen.update((key, value) for key, value in values.items() if key in self._risen)
+                return self._classify_invalid(offset, problem)
+        self._latest.update((key, value) for key, value in values.items() if key in self._latest)
         return StateRecord(offset, end, record, values)
 
-    def _take(self, values: dict[str, Any], key: object, stored: object) -> str | None:
-        """Decode a value of a record into ``values``. Return what is wrong with it, or None."""
+    def _decode_field(self, values: dict[str, Any], key: object, stored: object) -> str | None:
+        """Decode one field into ``values``. Return a description of the problem, or None."""
         if not isinstance(key, str) or "\0" in key:
-            return f"the key {key!r:.40}"
+            return f"invalid key {key!r:.40}"
         field = self._fields.get(key)
         if field is None:
             return None
@@ -167,32 +174,32 @@ class _Reader:
             value = None if stored is None and field.nullable else field.decode(stored)
         except (ValueError, TypeError) as error:
             return f"{key}: {error}"
-        if field.rises and value < self._risen[key]:
-            return f"{key} goes back from {self._risen[key]} to {value}"
+        if field.monotonic and value < self._latest[key]:
+            return f"{key} decreases from {self._latest[key]} to {value}"
         values[key] = value
         return None
 
-    def _cut_off(self, offset: int) -> TornRecord | CorruptionError:
-        """Judge a record that the file ends in. If another record follows in it, its length is damaged."""
+    def _classify_truncated(self, offset: int) -> TornRecord | CorruptionError:
+        """Classify a record that extends past EOF. If it contains another record, its length is corrupt."""
         tail = self._content[offset:]
         if _ends_with_checksum(tail) and not self._is_torn(tail, offset):
             return self._error(offset, "is complete, but its length is damaged")
         for key in self._fields:
             if tail.count(msgpack.packb(key)) > 1:
                 return self._error(offset, "has a damaged length: it contains other records")
-        return TornRecord(offset, "it was cut off")
+        return TornRecord(offset, "it is truncated")
 
-    def _no_record(self, offset: int, problem: str) -> TornRecord | CorruptionError:
-        """Judge bytes that are not a record: the torn end of the file if a crash can have left them, else damage."""
+    def _classify_invalid(self, offset: int, problem: str) -> TornRecord | CorruptionError:
+        """Classify invalid bytes: a torn write if a crash can explain them, and corruption otherwise."""
         if not self._is_torn(self._content[offset:], offset):
             return self._error(offset, f"is damaged: {problem}")
         return TornRecord(offset, "it contains zeros")
 
     def _error(self, offset: int, problem: str) -> CorruptionError:
-        return damage(self._path, f"the record at offset {offset} {problem}", offset)
+        return corruption_error(self._path, f"the record at offset {offset} {problem}", offset)
 
     def _is_torn(self, tail: bytes, offset: int) -> bool:
-        """Return whether zeros show that the record at ``offset`` was not written completely, and none follows it."""
+        """Return whether zeros show that the record at ``offset`` is incomplete and the last one in the file."""
         if not any(tail) or tail.endswith(_ZEROS_TORN):
             return True
         return has_lost_sector(tail, offset) and not (self._always_durable and tail.count(_TRAILER) > 1)

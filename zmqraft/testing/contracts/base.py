@@ -1,4 +1,4 @@
-"""Helpers of the contracts: checks, and a way to run a contract without pytest."""
+"""Assertion helpers for the contracts, and a runner that does not need pytest."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from zmqraft.errors import shown
 
 
 def check(found: object, expected: object, what: str) -> None:
-    """Raise AssertionError with both values if ``found`` is not ``expected``."""
+    """Raise AssertionError with both values unless ``found == expected``."""
     if found != expected:
         raise AssertionError(f"{what}: expected {shown(expected)}, found {shown(found)}")
 
 
-def check_refused(error: type[Exception], what: str, call: Callable[..., object], *arguments: object) -> None:
+def check_raises(error: type[Exception], what: str, call: Callable[..., object], *arguments: object) -> None:
     """Raise AssertionError unless the call raises ``error``."""
     try:
         result = call(*arguments)
@@ -25,10 +25,16 @@ def check_refused(error: type[Exception], what: str, call: Callable[..., object]
 
 
 def run_contract(contract: Callable[[], object]) -> list[str]:
-    """Run every test of a contract, and return the names of the tests.
+    """Run every test of a contract without pytest, each on a new instance.
 
-    ``contract`` is the derived class. Each test gets a new object. Raises the first failure, which is an AssertionError
-    if the tested part breaks the contract.
+    Args:
+        contract: A concrete subclass of `LogContract`, `PersistenceContract` or `SnapshotContract`.
+
+    Returns:
+        The names of the tests that ran.
+
+    Raises:
+        AssertionError: The implementation violates the contract. The run stops at the first failure.
     """
     names = sorted(name for name in dir(contract) if name.startswith("test_"))
     for name in names:

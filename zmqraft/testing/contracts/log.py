@@ -1,6 +1,6 @@
-"""The contract of `zmqraft.api.LogBase`, as tests.
+"""Contract tests for `zmqraft.api.LogBase`.
 
-The tests check only what LogBase promises, so any log that passes them can replace zmqraft's own.
+They check only the documented guarantees, so any log that passes can replace the built-in one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zmqraft.api.log import LogBase
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.testing.contracts.base import check, check_refused
+from zmqraft.testing.contracts.base import check, check_raises
 from zmqraft.testing.entries import batch_of, forget_requests, make_entry, random_entry, read_all, request_id_at
 
 _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
@@ -33,34 +33,40 @@ def _receive_snapshot(log: LogBase, index: int, term: int, data: bytes, context:
     """Receive a snapshot in chunks of 5 bytes, as if a leader had sent it."""
     receiver = log.begin_receive(index, term, len(data), context)
     for start in range(0, len(data), 5):
-        check(receiver.offset, start, "the offset of the next piece")
+        check(receiver.offset, start, "the offset of the next chunk")
         receiver.write(data[start : start + 5])
     return receiver.finish()
 
 
 class LogContract(ABC):
-    """Tests of a log. Derive from this class, and implement `open_log`."""
+    """Contract tests for a log. Subclass it and implement `open_log`.
 
-    #: The random tests run once for each seed.
+    Attributes:
+        seeds: The randomized tests run once per seed.
+    """
+
     seeds: ClassVar[Sequence[int]] = range(12)
 
     @abstractmethod
     def open_log(self, name: str, snapshot: tuple[int, int, bytes] = (0, 0, b"")) -> LogBase:
-        """Open the log called ``name``.
+        """Open a log, or close and reopen it as a restarted process would.
 
-        The first time, it is empty, and starts after a snapshot with this index, term and data. Each later call closes
-        the previous log of that name and opens it again, as a new process would. It must contain everything that was
-        synced, and may contain more.
+        Args:
+            name: Identifies the log. It is empty on the first call with this name.
+            snapshot: ``(index, term, data)`` of the snapshot that precedes a new log.
+
+        Returns:
+            The log under test. A reopened log must contain every synced entry, and may contain unsynced ones.
         """
 
     # --- random operations ------------------------------------------------------------------------------------------
 
-    def test_random_operations_against_a_list(self) -> None:
-        """Append, truncate, sync and open the log again in random order, and compare it with a list."""
+    def test_random_operations_match_model(self) -> None:
+        """Random appends, truncations, syncs and restarts give the same result as a plain list."""
         for seed in self.seeds:
-            self._operate(Random(seed), f"random-{seed}")
+            self._run_operations(Random(seed), f"random-{seed}")
 
-    def _operate(self, random: Random, name: str) -> None:
+    def _run_operations(self, random: Random, name: str) -> None:
         model = _Model()
         log = self.open_log(name)
         term = 1
@@ -76,7 +82,7 @@ class LogContract(ABC):
             elif action < 0.75:
                 index = random.randint(0, log.last_index) if random.random() < 0.3 else max(log.last_index - 3, 0)
                 log.truncate_after(index)
-                model.truncate_after(index)
+                del model.entries[index:]
             elif action < 0.85:
                 log.sync()
             elif action < 0.95:
@@ -86,13 +92,12 @@ class LogContract(ABC):
         check(read_all(log), model.entries, f"all entries ({name})")
         log.close()
 
-    def test_an_id_that_is_not_remembered_is_known_to_be_forgotten(self) -> None:
-        """Every request id is either found or not newer than `requests_forgotten_until`. That value never goes back,
-        even if the times in the ids do."""
+    def test_request_id_is_found_or_expired(self) -> None:
+        """Every request id is indexed or below the expiry watermark, which never decreases, even with clock skew."""
         for seed in self.seeds:
-            self._forget(Random(seed), f"forgetting-{seed}")
+            self._run_expiry(Random(seed), f"expiry-{seed}")
 
-    def _forget(self, random: Random, name: str) -> None:
+    def _run_expiry(self, random: Random, name: str) -> None:
         log = self.open_log(name)
         entries: list[LogEntry] = []
         now, forgotten_until = 1_700_000_000, 0
@@ -110,35 +115,35 @@ class LogContract(ABC):
                 log.sync()
                 log = self.open_log(name)
                 forgotten_until = 0
-            check(log.requests_forgotten_until >= forgotten_until, True, "requests_forgotten_until does not go back")
+            check(log.requests_forgotten_until >= forgotten_until, True, "requests_forgotten_until does not decrease")
             forgotten_until = log.requests_forgotten_until
             for entry in entries:
                 index_found = log.find_request(entry.request_id)
                 if index_found is None:
                     seconds = int.from_bytes(entry.request_id[:4], "big")
-                    check(seconds <= forgotten_until, True, f"the id of {entry} counts as forgotten")
+                    check(seconds <= forgotten_until, True, f"the id of {entry} is expired")
                 else:
                     check(index_found, entry.index, f"find_request of {entry}")
         log.close()
 
-    # --- single promises --------------------------------------------------------------------------------------------
+    # --- individual guarantees ----------------------------------------------------------------------------------------
 
-    def test_an_empty_log(self) -> None:
+    def test_empty_log(self) -> None:
         """An empty log begins with entry 1, after the empty snapshot."""
         log = self.open_log("empty")
         check((log.first_index, log.last_index, log.last_term), (1, 0, 0), "first_index, last_index, last_term")
         check((log.snapshot.index, log.snapshot.term, log.snapshot.size), (0, 0, 0), "the snapshot")
         check(log.snapshot.read(0, 10), b"", "the data of the snapshot")
         check((log.term_runs(), log.config_indexes(), log.prune_index), ([], [], 0), "runs, configs, prune_index")
-        check(log.find_request(bytes(12)), None, "find_request of no id")
-        check_refused(ValueError, "reading what is not there", log.read, 1, 1, 100)
+        check(log.find_request(bytes(12)), None, "find_request of the zero id")
+        check_raises(ValueError, "reading a missing entry", log.read, 1, 1, 100)
         log.sync()
         log = self.open_log("empty")
-        check((log.first_index, log.last_index), (1, 0), "first_index and last_index after opening it again")
+        check((log.first_index, log.last_index), (1, 0), "first_index and last_index after reopening")
         log.close()
 
-    def test_what_was_synced_is_found_by_the_next_process(self) -> None:
-        """Entries that were not synced may be lost, but they are not changed, and there is no gap."""
+    def test_synced_entries_survive_restart(self) -> None:
+        """Unsynced entries may be lost, but are never altered and leave no gap."""
         log = self.open_log("synced")
         entries = [make_entry(index, 1 + index // 10, b"%d" % index) for index in range(1, 41)]
         log.append(batch_of(*entries[:25]))
@@ -146,7 +151,7 @@ class LogContract(ABC):
         log.append(batch_of(*entries[25:]))
         log = self.open_log("synced")
         found = read_all(log)
-        check(found, entries[: max(len(found), 25)], "the entries after opening it again")
+        check(found, entries[: max(len(found), 25)], "the entries after reopening")
         log.close()
 
     def test_begin_sync(self) -> None:
@@ -164,10 +169,10 @@ class LogContract(ABC):
         log.sync()
         check(log.begin_sync(), None, "begin_sync when everything is durable")
         log = self.open_log("begin-sync")
-        check(read_all(log), entries, "the entries after opening it again")
+        check(read_all(log), entries, "the entries after reopening")
         log.close()
 
-    def test_a_slice_of_a_batch_is_appended_from_its_own_bytes(self) -> None:
+    def test_append_batch_slice(self) -> None:
         """A slice shares its bytes with the rest of the batch."""
         log = self.open_log("slice")
         whole = batch_of(*(make_entry(index, data=b"%d" % index) for index in range(1, 21)))
@@ -176,7 +181,7 @@ class LogContract(ABC):
         check(read_all(log), list(whole)[:17], "the entries")
         log.close()
 
-    def test_reading_within_a_size(self) -> None:
+    def test_read_respects_size_limit(self) -> None:
         """A read returns as many entries as fit into the size, but at least one."""
         log = self.open_log("reading")
         entries = [make_entry(index, data=b"x" * index) for index in range(1, 11)]
@@ -186,12 +191,12 @@ class LogContract(ABC):
             check(list(log.read(1, 10, size_max)), entries[:count], f"the entries that fit in {size_max} bytes")
         check(list(log.read(4, 6, 1 << 30)), entries[3:6], "entries 4 to 6")
         for first, last in ((0, 1), (1, 11), (11, 11), (5, 4)):
-            check_refused(ValueError, f"reading {first} to {last}", log.read, first, last, 100)
+            check_raises(ValueError, f"reading {first} to {last}", log.read, first, last, 100)
         log.close()
 
-    def test_what_does_not_follow_is_refused_and_changes_nothing(self) -> None:
-        """The index or the term of the entries does not fit."""
-        log = self.open_log("refused")
+    def test_rejects_non_contiguous_append(self) -> None:
+        """Entries with the wrong index or a lower term are rejected without side effects."""
+        log = self.open_log("rejected")
         log.append(batch_of(make_entry(1, 2), make_entry(2, 3)))
         for bad in (
             batch_of(make_entry(2, 3)),
@@ -199,32 +204,36 @@ class LogContract(ABC):
             batch_of(make_entry(3, 2)),
             batch_of(make_entry(3, 5), make_entry(4, 4)),
         ):
-            check_refused(ValueError, f"appending {bad}", log.append, bad)
+            check_raises(ValueError, f"appending {bad}", log.append, bad)
             state = (log.last_index, log.last_term, log.term_runs())
             check(state, (2, 3, [(1, 2), (2, 3)]), "last_index, last_term, term_runs")
             expected = 2 if bad.first_index == 2 else None
-            check(log.find_request(bad.request_id(0)), expected, "find_request of what was refused")
+            check(log.find_request(bad.request_id(0)), expected, "find_request of a rejected entry")
         log.append(EntryBatch.empty(3))
         log.append(batch_of(make_entry(3, 3)))
         check(read_all(log), [make_entry(1, 2), make_entry(2, 3), make_entry(3, 3)], "the entries")
         log.close()
 
-    def test_truncating(self) -> None:
-        """The log can be truncated down to its first index. Truncating after its end does nothing."""
+    def test_truncate(self) -> None:
+        """The log can be truncated down to its first index. Truncating past its end is a no-op."""
         log = self.open_log("truncating")
         log.append(batch_of(make_entry(1), make_entry(2)))
-        check_refused(ValueError, "truncating after -1", log.truncate_after, -1)
+        check_raises(ValueError, "truncating after -1", log.truncate_after, -1)
         log.truncate_after(2)
         log.truncate_after(5)
         check(log.last_index, 2, "last_index")
         log.truncate_after(1)
-        check((log.last_index, log.find_request(make_entry(2).request_id)), (1, None), "what is left of entry 2")
+        check(
+            (log.last_index, log.find_request(make_entry(2).request_id)),
+            (1, None),
+            "last_index and the id of truncated entry 2",
+        )
         log.truncate_after(0)
         check((log.last_index, log.last_term), (0, 0), "last_index and last_term")
         log.close()
 
-    def test_appending_after_truncating_before_syncing(self) -> None:
-        """After the log is opened again, the new entries are there, and none of the old ones."""
+    def test_append_after_truncate(self) -> None:
+        """After a restart, the log has the new entries and none of the truncated ones."""
         log = self.open_log("replacing")
         log.append(batch_of(*(make_entry(index) for index in range(1, 31))))
         log.sync()
@@ -235,29 +244,29 @@ class LogContract(ABC):
         log = self.open_log("replacing")
         check(read_all(log), [*(make_entry(index) for index in range(1, 6)), *new], "the entries")
         check(log.config_indexes(), [7], "config_indexes")
-        check(log.find_request(make_entry(20).request_id), None, "find_request of an entry that was removed")
+        check(log.find_request(make_entry(20).request_id), None, "find_request of a truncated entry")
         log.close()
 
-    def test_a_log_above_a_snapshot(self) -> None:
-        """The log begins after the snapshot, and the snapshot's term counts as that of the previous entry."""
+    def test_log_starts_after_snapshot(self) -> None:
+        """The snapshot's term serves as the term of the entry before the first one."""
         log = self.open_log("above", (50, 6, b"snapshot"))
         state = (log.first_index, log.last_index, log.last_term, log.prune_index)
         check(state, (51, 50, 6, 50), "first_index, last_index, last_term, prune_index")
         check([log.term_at(index) for index in (49, 50, 51)], [None, 6, None], "term_at 49 to 51")
         check((log.snapshot.index, log.snapshot.term, log.snapshot.size), (50, 6, 8), "the snapshot")
         check(log.snapshot.read(4, 100), b"shot", "the data of the snapshot")
-        check_refused(ValueError, "a term below the snapshot's", log.append, batch_of(make_entry(51, 5)))
+        check_raises(ValueError, "a term below the snapshot's", log.append, batch_of(make_entry(51, 5)))
         log.append(batch_of(make_entry(51, 6), make_entry(52, 7)))
         check(log.term_runs(), [(51, 6), (52, 7)], "term_runs")
-        check_refused(ValueError, "truncating below the snapshot", log.truncate_after, 49)
+        check_raises(ValueError, "truncating below the snapshot", log.truncate_after, 49)
         log.sync()
         log = self.open_log("above", (50, 6, b"snapshot"))
-        check(read_all(log), [make_entry(51, 6), make_entry(52, 7)], "the entries after opening it again")
+        check(read_all(log), [make_entry(51, 6), make_entry(52, 7)], "the entries after reopening")
         log.truncate_after(50)
         check((log.last_index, log.last_term), (50, 6), "last_index and last_term")
         log.close()
 
-    def test_compacting(self) -> None:
+    def test_compact(self) -> None:
         """The log begins after the new snapshot, request ids are kept, and the old snapshot can still be read."""
         log = self.open_log("compacting")
         entries = [make_entry(index, 1 + index // 15) for index in range(1, 31)]
@@ -271,64 +280,55 @@ class LogContract(ABC):
             check((log.snapshot.index, log.snapshot.term), (index, entries[index - 1].term), "the snapshot")
             check(log.snapshot.read(0, 100), b"state at %d" % index, "the data of the snapshot")
             check(log.snapshot.context, SnapshotContext(_PEERS, 1, log.packed_requests(index), 7), "its context")
-            check(
-                before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the data of the old one"
-            )
+            check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
             check([log.term_at(at) for at in (index - 1, index)], [None, log.snapshot.term], "term_at the snapshot")
             check(log.size_between(index + 1, 30), sum(sizes[index:]), "size_between")
             check(log.find_request(entries[0].request_id), 1, "find_request of an entry below the snapshot")
-            check_refused(ValueError, "reading below the first index", log.read, index, 30, 100)
+            check_raises(ValueError, "reading below the first index", log.read, index, 30, 100)
         log = self.open_log("compacting")
-        check((log.first_index, log.last_index, log.last_term), (31, 30, 3), "what the next process finds")
-        check(log.find_request(entries[0].request_id), 1, "find_request after opening it again")
+        check((log.first_index, log.last_index, log.last_term), (31, 30, 3), "the log after reopening")
+        check(log.find_request(entries[0].request_id), 1, "find_request after reopening")
         log.close()
 
-    def test_what_is_no_compaction_is_refused(self) -> None:
-        """A snapshot does not fit the log by its index or its term. Refusing it changes nothing."""
+    def test_rejects_invalid_compaction(self) -> None:
+        """A snapshot whose index or term does not match the log is rejected without side effects."""
         log = self.open_log("no compaction")
         log.append(batch_of(*(make_entry(index) for index in range(1, 11))))
         log.sync()
         for index in (-1, 0, 11):
-            check_refused(ValueError, f"a snapshot at {index}", log.begin_snapshot, index, SnapshotContext())
+            check_raises(ValueError, f"a snapshot at {index}", log.begin_snapshot, index, SnapshotContext())
         stale = log.begin_snapshot(8, SnapshotContext())([b"state"])
         log.truncate_after(6)
         for call in (log.begin_compaction, log.compact):
-            check_refused(ValueError, "a snapshot above the last index", call, stale)
+            check_raises(ValueError, "a snapshot above the last index", call, stale)
         log.append(batch_of(make_entry(7, 2), make_entry(8, 2)))
         log.sync()
         for call in (log.begin_compaction, log.compact):
-            check_refused(ValueError, "a snapshot of another term", call, stale)
+            check_raises(ValueError, "a snapshot of another term", call, stale)
         check((log.first_index, log.snapshot.index, len(read_all(log))), (1, 0, 8), "the log")
         log.close()
 
-    def test_pruning_keeps_what_is_remembered(self) -> None:
-        """Entries below the snapshot are removed only after their request ids are forgotten."""
+    def test_prune_keeps_unexpired_request_ids(self) -> None:
+        """Pruning compacted entries does not lose their unexpired request ids."""
         log = self.open_log("pruning")
         entries = [make_entry(index) for index in range(1, 61)]
         log.append(batch_of(*entries))
         log.sync()
         _compact_log(log, 50, b"state")
-        for forgotten in (20, 60):
-            forget_requests(log, int.from_bytes(entries[forgotten - 1].request_id[:4], "big") + 1)
+        for expired in (20, 60):
+            forget_requests(log, int.from_bytes(entries[expired - 1].request_id[:4], "big") + 1)
             remove = log.begin_prune()
             if remove is not None:
                 remove()
-            check(
-                [log.find_request(entry.request_id) for entry in entries[forgotten:]],
-                [*range(forgotten + 1, 61)],
-                "ids",
-            )
-            log = self.open_log("pruning")
-            check(
-                [log.find_request(entry.request_id) for entry in entries[forgotten:]],
-                [*range(forgotten + 1, 61)],
-                "ids",
-            )
+            for _ in range(2):
+                found = [log.find_request(entry.request_id) for entry in entries[expired:]]
+                check(found, [*range(expired + 1, 61)], "the unexpired ids")
+                log = self.open_log("pruning")
             check(read_all(log), entries[50:], "the entries")
         log.close()
 
-    def test_preparing_changes_nothing(self) -> None:
-        """`prepare` does part of a later append in advance."""
+    def test_prepare_preserves_entries(self) -> None:
+        """Preallocation with ``prepare()`` has no visible effect."""
         log = self.open_log("preparing")
         entries = [make_entry(index) for index in range(1, 61)]
         for entry in entries:
@@ -338,64 +338,64 @@ class LogContract(ABC):
         check(read_all(log), entries, "the entries")
         log.close()
 
-    def test_closing_twice(self) -> None:
-        """The second call does nothing."""
+    def test_close_is_idempotent(self) -> None:
+        """Closing twice is harmless."""
         log = self.open_log("closing")
         log.close()
         log.close()
 
     # --- snapshots from the leader ------------------------------------------------------------------------------------
 
-    def test_receiving_a_snapshot_changes_nothing(self) -> None:
-        """The log stays as it is until the snapshot is installed. A restart before that discards the snapshot."""
+    def test_receive_does_not_modify_log(self) -> None:
+        """A received snapshot has no effect until it is installed. A restart before that discards it."""
         log = self.open_log("receiving")
         entries = [make_entry(index) for index in range(1, 11)]
         log.append(batch_of(*entries))
         log.sync()
         receiver = log.begin_receive(20, 2, 8, SnapshotContext(_PEERS, 15))
         state = (receiver.index, receiver.term, receiver.size, receiver.offset)
-        check(state, (20, 2, 8, 0), "index, term, size, offset of what is received")
+        check(state, (20, 2, 8, 0), "index, term, size, offset of the receiver")
         receiver.write(b"snap")
-        check_refused(ValueError, "finishing before the end", receiver.finish)
-        check_refused(ValueError, "a piece beyond the end", receiver.write, b"shot!")
-        check(receiver.offset, 4, "the offset after what was refused")
+        check_raises(ValueError, "finishing before the end", receiver.finish)
+        check_raises(ValueError, "a chunk beyond the end", receiver.write, b"shot!")
+        check(receiver.offset, 4, "the offset after a rejected chunk")
         receiver.write(memoryview(b"shot"))
         received = receiver.finish()
         check((received.index, received.term, received.size), (20, 2, 8), "index, term and size of the snapshot")
         check(received.read(0, 100), b"snapshot", "its data")
         check(received.context.peers, _PEERS, "its configuration")
         receiver.abort()
-        check_refused(StorageError, "a piece after the end", receiver.write, b"")
+        check_raises(StorageError, "a chunk after finish", receiver.write, b"")
         check((log.snapshot.index, read_all(log)), (0, entries), "the log")
         other = log.begin_receive(21, 2, 1, SnapshotContext())
-        check_refused(ValueError, "one that was received before the last", log.install, received)
+        check_raises(ValueError, "installing a superseded snapshot", log.install, received)
         other.abort()
-        check_refused(StorageError, "a piece of what was given up", other.write, b"x")
+        check_raises(StorageError, "a chunk after abort", other.write, b"x")
         again = log.begin_receive(22, 2, 3, SnapshotContext())
         last = log.begin_receive(22, 2, 3, SnapshotContext())
-        check_refused(StorageError, "a piece of what was begun before the last", again.write, b"x")
+        check_raises(StorageError, "a chunk for a superseded receiver", again.write, b"x")
         last.write(b"x")
         log = self.open_log("receiving")
-        check((log.snapshot.index, read_all(log)), (0, entries), "what the next process finds")
+        check((log.snapshot.index, read_all(log)), (0, entries), "the log after reopening")
         log.close()
 
-    def test_what_cannot_be_received_is_refused(self) -> None:
-        """A snapshot must be above the one of the log, and its context must be valid."""
+    def test_rejects_invalid_incoming_snapshot(self) -> None:
+        """An incoming snapshot must be newer than the current one and have a valid context."""
         log = self.open_log("not received", (50, 6, b"state"))
         ids = request_id_at(1_700_000_001, 1) + (7).to_bytes(8, "little")
         for what, arguments in {
-            "an index that is not above": (50, 6, 1, SnapshotContext()),
-            "a term that goes back": (51, 5, 1, SnapshotContext()),
+            "a stale index": (50, 6, 1, SnapshotContext()),
+            "a lower term": (51, 5, 1, SnapshotContext()),
             "a negative size": (51, 6, -1, SnapshotContext()),
-            "a configuration above it": (51, 6, 1, SnapshotContext(_PEERS, 52)),
-            "a part of a request id": (51, 6, 1, SnapshotContext(request_ids=ids[:-1])),
-            "request ids that go back": (51, 6, 1, SnapshotContext(request_ids=ids + ids)),
+            "a configuration index beyond the snapshot": (51, 6, 1, SnapshotContext(_PEERS, 52)),
+            "a partial request id": (51, 6, 1, SnapshotContext(request_ids=ids[:-1])),
+            "request ids out of order": (51, 6, 1, SnapshotContext(request_ids=ids + ids)),
         }.items():
-            check_refused(ValueError, what, log.begin_receive, *arguments)
+            check_raises(ValueError, what, log.begin_receive, *arguments)
         log.close()
 
-    def test_installing_a_snapshot_in_the_place_of_the_log(self) -> None:
-        """The log ends below the snapshot, or has another term at its index. Then only the snapshot is left."""
+    def test_install_replaces_log(self) -> None:
+        """If the log ends before the snapshot or conflicts with its term, only the snapshot remains."""
         for name, index, term in (("above", 50, 7), ("next", 31, 3), ("conflict", 12, 2), ("last", 30, 4)):
             log = self.open_log(f"installing {name}")
             entries = [make_entry(at, 1 + at // 15) for at in range(1, 31)]
@@ -404,7 +404,7 @@ class LogContract(ABC):
             known = request_id_at(1_700_000_005, 5)
             context = SnapshotContext(_PEERS, 9, known + (11).to_bytes(8, "little"), 1_600_000_000)
             log.install(_receive_snapshot(log, index, term, b"state of the leader", context))
-            for found in ("", "by the next process"):
+            for found in ("", "after reopening"):
                 what = f"({name}) {found}"
                 state = (log.first_index, log.last_index, log.last_term, log.snapshot.index, log.snapshot.term)
                 check(state, (index + 1, index, term, index, term), f"the indexes and terms {what}")
@@ -412,9 +412,13 @@ class LogContract(ABC):
                 check(log.snapshot.context, context, f"its context {what}")
                 check((log.term_runs(), log.config_indexes()), ([], []), f"term_runs and config_indexes {what}")
                 check((log.term_at(index), log.term_at(index + 1)), (term, None), f"term_at {what}")
-                check(log.find_request(known), 11, f"an id of the snapshot's {what}")
-                check(log.find_request(entries[3].request_id), None, f"an id of the log before {what}")
-                check((log.prune_index, log.requests_forgotten_until), (10, 1_600_000_000), f"what is known {what}")
+                check(log.find_request(known), 11, f"an id from the snapshot {what}")
+                check(log.find_request(entries[3].request_id), None, f"an id from the replaced log {what}")
+                check(
+                    (log.prune_index, log.requests_forgotten_until),
+                    (10, 1_600_000_000),
+                    f"prune_index and the watermark {what}",
+                )
                 log = self.open_log(f"installing {name}")
             new = [make_entry(at, term + 1) for at in range(index + 1, index + 30)]
             for entry in new:
@@ -424,8 +428,8 @@ class LogContract(ABC):
             check(read_all(log), new, "the entries after it")
             log.close()
 
-    def test_installing_a_snapshot_without_context(self) -> None:
-        """Request ids that the snapshot may cover must not be taken for new ones, even after reopening the log."""
+    def test_install_without_context(self) -> None:
+        """Request ids that the snapshot may cover are not accepted as new, even after a restart."""
         log = self.open_log("without context")
         log.append(batch_of(make_entry(1)))
         log.sync()
@@ -433,12 +437,12 @@ class LogContract(ABC):
         for _ in range(2):
             check((log.last_index, log.snapshot.context.peers), (9, None), "last_index, the configuration")
             check(log.requests_forgotten_until, 1_700_000_100, "requests_forgotten_until")
-            check(log.find_request(make_entry(1).request_id), None, "an id of the log before")
+            check(log.find_request(make_entry(1).request_id), None, "an id from the replaced log")
             log = self.open_log("without context")
         log.close()
 
-    def test_installing_a_snapshot_that_is_a_compaction(self) -> None:
-        """The log contains the last entry of the snapshot. Then it keeps the entries after it, and all request ids."""
+    def test_install_keeps_matching_suffix(self) -> None:
+        """If the log contains the snapshot's last entry, it keeps the later entries and all request ids."""
         log = self.open_log("installing a compaction")
         entries = [make_entry(index, 1 + index // 15) for index in range(1, 31)]
         log.append(batch_of(*entries[:20]))
@@ -448,7 +452,7 @@ class LogContract(ABC):
             context = SnapshotContext(_PEERS, 3, b"", 1_600_000_000)
             before = log.snapshot
             log.install(_receive_snapshot(log, index, entries[index - 1].term, b"state at %d" % index, context))
-            check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the one before")
+            check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
             for _ in range(2):
                 check((log.snapshot.index, log.snapshot.read(0, 100)), (index, b"state at %d" % index), "the snapshot")
                 check(read_all(log), entries[index:], "the entries after it")
@@ -456,9 +460,9 @@ class LogContract(ABC):
                 log = self.open_log("installing a compaction")
         log.close()
 
-    def test_what_was_begun_before_a_snapshot_was_installed_does_no_harm(self) -> None:
-        """A compaction, the removal of files and a prepared file belong to a log that the snapshot has replaced."""
-        log = self.open_log("overtaken")
+    def test_install_supersedes_pending_operations(self) -> None:
+        """Compaction, pruning and preallocation begun before an install cannot affect the new log."""
+        log = self.open_log("superseded")
         entries = [make_entry(index) for index in range(1, 61)]
         log.append(batch_of(*entries))
         log.sync()
@@ -466,14 +470,14 @@ class LogContract(ABC):
         forget_requests(log, 1_700_000_000 + 61)
         remove = log.begin_prune()
         stale = log.begin_snapshot(50, SnapshotContext())([b"state at 50"])
-        place = log.begin_compaction(stale)
+        activate = log.begin_compaction(stale)
         late = log.begin_snapshot(55, SnapshotContext())
         log.install(_receive_snapshot(log, 100, 2, b"state at 100", SnapshotContext()))
-        place()
-        check_refused(ValueError, "a compaction that was overtaken", log.compact, stale)
+        activate()
+        check_raises(ValueError, "a superseded compaction", log.compact, stale)
         if remove is not None:
             remove()
-        check_refused(ValueError, "one that is below", log.begin_compaction, late([b"state at 55"]))
+        check_raises(ValueError, "a compaction below the snapshot", log.begin_compaction, late([b"state at 55"]))
         if log.needs_preparation:
             log.prepare()
         new = [make_entry(index, 2) for index in range(101, 131)]
@@ -482,18 +486,15 @@ class LogContract(ABC):
         for _ in range(2):
             state = (log.snapshot.index, log.snapshot.read(0, 100), read_all(log))
             check(state, (100, b"state at 100", new), "the log")
-            log = self.open_log("overtaken")
+            log = self.open_log("superseded")
         log.close()
 
 
 class _Model:
-    """A log as a plain list of entries."""
+    """A reference model of a log: a plain list of entries."""
 
     def __init__(self) -> None:
         self.entries: list[LogEntry] = []
-
-    def truncate_after(self, index: int) -> None:
-        del self.entries[index:]
 
     def find(self, request_id: bytes) -> int | None:
         """Return the index of the first entry with a request id."""
@@ -513,7 +514,7 @@ class _Model:
             size_max = random.choice([0, 1, 50, 200, 10_000])
             batch = log.read(first, last, size_max)
             check(list(batch), entries[first - 1 : batch.last_index], f"entries {first} to {batch.last_index}")
-            check(first <= batch.last_index <= last, True, f"reading {first} to {last} ends within")
+            check(first <= batch.last_index <= last, True, f"reading {first} to {last} stays in range")
             check(len(batch) == 1 or batch.size <= size_max, True, f"{batch} is at most {size_max} bytes")
             joined = [entry for batch in log.batches(first, last, size_max) for entry in batch]
             check(joined, entries[first - 1 : last], f"entries {first} to {last} in batches")

@@ -1,7 +1,4 @@
-"""The contract of `zmqraft.api.PersistenceBase`, as tests.
-
-What `update_vote` and `update_peers` have stored must survive the process, and a vote must never change.
-"""
+"""Contract tests for `zmqraft.api.PersistenceBase`: stored values survive a restart, and a vote never changes."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from typing import Any, ClassVar
 
 from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.constants import INTEGER_MAX
-from zmqraft.testing.contracts.base import check, check_refused
+from zmqraft.testing.contracts.base import check, check_raises
 
 _PEERS: Sequence[tuple[str, str]] = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 _JOINT: dict[str, Sequence[tuple[str, str]]] = {"old": _PEERS, "new": [*_PEERS, ("3", "tcp://127.0.0.1:8247")]}
@@ -24,17 +21,26 @@ def _values(state: PersistenceBase) -> tuple[Any, ...]:
 
 
 class PersistenceContract(ABC):
-    """Tests of a state file. Derive from this class, and implement `open_state`."""
+    """Contract tests for a peer's persistent state. Subclass it and implement `open_state`.
 
-    #: The random test runs once for each seed.
+    Attributes:
+        seeds: The randomized test runs once per seed.
+    """
+
     seeds: ClassVar[Sequence[int]] = range(5)
 
     @abstractmethod
     def open_state(self, name: str) -> PersistenceBase:
-        """Open the state called ``name``, which is empty the first time. Each later call closes the previous state of
-        that name and opens it again, as a new process would."""
+        """Open a state, or close and reopen it as a restarted process would.
 
-    def test_an_empty_state(self) -> None:
+        Args:
+            name: Identifies the state. It is empty on the first call with this name.
+
+        Returns:
+            The state under test.
+        """
+
+    def test_empty_state(self) -> None:
         """An empty state has term 0 and nothing else."""
         for _ in range(2):
             state = self.open_state("empty")
@@ -42,8 +48,8 @@ class PersistenceContract(ABC):
         state.close()
         state.close()
 
-    def test_values_come_back(self) -> None:
-        """All kinds of values are restored, up to the largest."""
+    def test_values_survive_restart(self) -> None:
+        """All kinds of values are restored, including the maximum integer."""
         configurations: list[PeersValue] = [_PEERS, _JOINT, [], [("ü", "tcp://[::1]:1")]]
         number = 0
         for peers in configurations:
@@ -57,41 +63,41 @@ class PersistenceContract(ABC):
                     expected = (INTEGER_MAX, "1", peers, request_id, index)
                     check(_values(state), expected, "the values")
                     state = self.open_state(name)
-                    check(_values(state), expected, "the values after opening it again")
+                    check(_values(state), expected, "the values after reopening")
                     state.close()
 
-    def test_a_vote_is_never_taken_back(self) -> None:
-        """Within a term, a vote cannot be removed or changed, and the term cannot go back, even after reopening."""
+    def test_vote_cannot_change(self) -> None:
+        """A vote is final within its term, and the term cannot decrease, even after reopening."""
         state = self.open_state("vote")
         state.update_vote(3, None)
         state.update_vote(3, "2")
         state.update_vote(3, "2")
         for _ in range(2):
             for term, voted_for in ((3, None), (3, "1"), (2, "2"), (2, None)):
-                check_refused(ValueError, f"term {term} with the vote {voted_for}", state.update_vote, term, voted_for)
+                check_raises(ValueError, f"term {term} with the vote {voted_for}", state.update_vote, term, voted_for)
                 check(_values(state)[:2], (3, "2"), "term and vote")
             state = self.open_state("vote")
         state.update_vote(4, "1")
         check(_values(state)[:2], (4, "1"), "term and vote")
         state.close()
 
-    def test_what_is_handed_over_is_a_copy(self) -> None:
-        """Changing the peers that were passed in or returned does not change the state."""
+    def test_peers_are_copied(self) -> None:
+        """Mutating a configuration that was passed in or returned does not affect the state."""
         state = self.open_state("copy")
-        given: dict[str, Any] = {"old": list(_PEERS), "new": list(_PEERS)}
-        state.update_peers(given, _REQUEST_ID, 5)
-        given["old"].clear()
-        got = state.peers
-        if isinstance(got, dict):
-            got["new"] = []
+        passed: dict[str, Any] = {"old": list(_PEERS), "new": list(_PEERS)}
+        state.update_peers(passed, _REQUEST_ID, 5)
+        passed["old"].clear()
+        returned = state.peers
+        if isinstance(returned, dict):
+            returned["new"] = []
         check(state.peers, {"old": _PEERS, "new": _PEERS}, "the peers")
         state.close()
 
-    def test_the_id_of_the_cluster(self) -> None:
-        """The cluster id and the admission are restored, whatever else is stored before and after them."""
+    def test_cluster_id_and_admission(self) -> None:
+        """The cluster id and the admission record survive other updates and a restart."""
         state = self.open_state("cluster")
-        check(state.cluster_id, None, "the id at first")
-        check(state.admission, None, "the admission at first")
+        check(state.cluster_id, None, "the initial cluster id")
+        check(state.admission, None, "the initial admission")
         state.update_admission("first")
         state.update_vote(1, "1")
         state.update_cluster_id("0123456789abcdef")
@@ -105,7 +111,7 @@ class PersistenceContract(ABC):
         state.close()
 
     def test_random_updates(self) -> None:
-        """After every update, the state has all values, even if it is opened again."""
+        """The state matches a model after every update and restart."""
         for seed in self.seeds:
             random = Random(seed)
             state = self.open_state(f"random-{seed}")

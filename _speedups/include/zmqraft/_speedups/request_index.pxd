@@ -1,4 +1,4 @@
-# The memory layout of the request-id index: records in the order of their entries, and a hash table to find them.
+# Memory layout of the request-id index: records in log order, and a hash table over them.
 
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
@@ -10,7 +10,7 @@ cdef struct Record:
     uint32_t index_low
     uint32_t index_high
 
-# Times in ids, in seconds since the epoch.
+# Timestamps of ids, in seconds since the epoch.
 cdef struct Range:
     uint64_t earliest
     uint64_t latest
@@ -27,18 +27,17 @@ cdef class RequestIndex:
     cdef uint64_t slot_count  # 0 or a power of two
     cdef readonly object ttl_ms, count_max
     cdef public object clock
-    cdef uint64_t ttl  # in seconds, rounded up; 0: nothing is forgotten
-    cdef uint64_t bound  # with more records than this, ids are forgotten early
+    cdef uint64_t ttl  # in seconds, rounded up; 0 disables expiry
+    cdef uint64_t bound  # with more records than this, ids are evicted early
     cdef uint64_t forgotten
-    # Ids from far in the future, as in the pure twin, or None.
+    # Far-future ids (see the pure-Python fallback), or None.
     cdef RequestIndex ahead
 
-    # Begins to load the slot of an id (12 bytes) into the processor's cache. A large table does not fit there, and
-    # waiting for each slot would take most of the time.
+    # Prefetches the slot of a 12-byte id. A large table exceeds the CPU cache, so misses would dominate the cost.
     cdef void prefetch(self, const unsigned char *request_id) noexcept
     # Returns the index of the first entry with this id (12 bytes), or 0.
     cdef long long find_c(self, const unsigned char *request_id) noexcept
-    # Remembers an id. Its index must be above all others. Returns 1, or 0 if the id is known or all zero. Raises
+    # Indexes an id, whose log index must exceed all others. Returns 1, or 0 for a duplicate or all-zero id. Raises
     # MemoryError.
     cdef int insert_c(self, const unsigned char *request_id, long long index) except -1
 
