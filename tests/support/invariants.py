@@ -1,4 +1,4 @@
-"""Check a virtual cluster after each event, with the rules of the simulator (docs/faults.md, "Invariants")."""
+"""Checks the simulator's invariants on a virtual cluster after each event (docs/faults.md, "Invariants")."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Invariants(Agreement):
         self._checked: dict[str, tuple[int, int]] = {}
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is violated or a peer has stopped by itself."""
+        """Raise AssertionError if an invariant is violated or a peer has failed."""
         for peer in self._cluster.peers.values():
             assert peer.failure is None, f"peer {peer.id}: {peer.failure}"
         self.check_running()

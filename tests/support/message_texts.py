@@ -48,7 +48,7 @@ def _request_text(message_type: bytes, frames: Sequence[bytes]) -> str:
     if message_type in (constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT):
         _, _, _, term, index, last_term, *_ = Protocols.INSTALL_SNAPSHOT.decode_request(frames)
         return f"snapshot term {term}, {index}:{last_term}"
-    return "make way" if message_type == constants.TRANSFER_NOTICE else "ping"
+    return "transfer" if message_type == constants.TRANSFER_NOTICE else "ping"
 
 
 def _reply_text(message_type: bytes, frames: Sequence[bytes]) -> str:
@@ -62,7 +62,8 @@ def _reply_text(message_type: bytes, frames: Sequence[bytes]) -> str:
         return f"{what} {'granted' if granted or would_grant else 'refused'}, term {term}"
     if message_type == constants.APPEND_ENTRIES:
         term, success, conflict, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
-        return f"append {'ok' if success else 'refused'}, term {term}" + (f", go on at {conflict}" if conflict else "")
+        hint = f", conflict at {conflict}" if conflict else ""
+        return f"append {'ok' if success else 'refused'}, term {term}{hint}"
     term, *_ = Protocols.INSTALL_SNAPSHOT.decode_response(frames)
     return f"snapshot ok, term {term}"
 
@@ -75,7 +76,7 @@ def response_text(name: str, frames: Sequence[bytes]) -> str:
     protocol = Protocols.CONFIG_UPDATE if name.startswith("change ") else Protocols.REQUEST_UPDATE
     status, value, *_ = protocol.decode_response(frames)
     if status == constants.CONFIG_IN_PROGRESS:
-        return "refused, another change is under way"
+        return "refused, another change is in progress"
     if not status:
         return f"refused, the leader is {letter(value)}"
     return "accepted" if value is ABSENT else f"done at {value}"

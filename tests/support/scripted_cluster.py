@@ -1,8 +1,8 @@
-"""A virtual cluster in which nothing happens by itself, so that a test can spell out any schedule step by step.
+"""A virtual cluster that makes no progress by itself, so that a test can script any schedule step by step.
 
-A message waits in its link until it is delivered or dropped. Every peer has its own clock, which moves only on command.
-The peers are whole engines, as in `VirtualCluster`. They send each other the messages of zmq-raft, one at a time,
-unless ``own`` is set. Peers that are not members cannot read the log (RequestEntries).
+A message stays in its link until the test delivers or drops it. Each peer has its own clock, which only the test
+advances. The peers are complete engines, as in `VirtualCluster`. They exchange zmq-raft's messages one at a time,
+unless ``extended`` is set. RequestEntries is not delivered, so learners cannot catch up.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Held:
 
 
 class ScriptedPeer(Peer):
-    """A peer that takes its turns in `ScriptedCluster.work`."""
+    """A peer whose loop iterations are run by `ScriptedCluster.work`."""
 
     cluster: ScriptedCluster
 
@@ -54,27 +54,26 @@ class ScriptedPeer(Peer):
 
 
 class ScriptedCluster(VirtualCluster):
-    """Peers that act only when a message is delivered to them or their clock moves."""
+    """Peers that act only when a message is delivered to them or their clock advances."""
 
     peer_type = ScriptedPeer
 
-    def __init__(self, size: int, *, own: bool = False, **settings: object) -> None:
-        # The high maximum keeps a peer that has heard no leader for the minimum from standing for election by itself.
-        # Without the rule against spirals, elections begin with vote requests, unless a test is about pre-votes.
+    def __init__(self, size: int, *, extended: bool = False, **settings: object) -> None:
+        # The high maximum timeout prevents unscripted elections. Pre-vote is off unless a test enables it.
         super().__init__(size, **{"election_timeout_max": 1000, "prevent_spiral_elections": False, **settings})
-        self.own = own
+        self.extended = extended
         self.clocks = dict.fromkeys(self.ids, self.now)
         self.links: dict[tuple[str, str], list[Held]] = {}
         #: The peers that sync in the background, and their unfinished syncs.
         self.slow: set[str] = set()
         self.syncs: dict[str, BackgroundSync] = {}
-        #: Called for each message, with whether a cut has lost it, and around each turn.
+        #: Hooks: for each message, with whether a partition dropped it; and around each loop iteration.
         self.on_message: Callable[[Held, bool], None] = lambda held, is_lost: None
-        self.around_iteration: Callable[[Peer, Callable[[], None]], None] = lambda peer, turn: turn()
-        #: The peers that have something to do.
+        self.around_iteration: Callable[[Peer, Callable[[], None]], None] = lambda peer, iterate: iterate()
+        #: The peers with a pending loop iteration.
         self.due: list[Peer] = []
         # The type of each request, by socket identity and message id.
-        self._asked: dict[tuple[bytes, bytes], bytes] = {}
+        self._request_types: dict[tuple[bytes, bytes], bytes] = {}
 
     # --- time -------------------------------------------------------------------------------------------------------
 
@@ -88,15 +87,15 @@ class ScriptedCluster(VirtualCluster):
             self.now = before
 
     def work(self) -> None:
-        """Give a turn to every peer that has something to do."""
+        """Run loop iterations until no peer has pending work."""
         while self.due:
             peer = self.due.pop(0)
             if peer.engine is not None:
                 with self.clock_of(peer):
-                    # A clock that a script moves ahead does not mean that the peer was held up.
+                    # A scripted clock advance must not be detected as a stall.
                     peer._loop.deadline = max(peer._loop.deadline, self.now)
                     self.limits.background_size_min = 0 if peer.id in self.slow else math.inf
-                    if self.own and peer.role == "leader":
+                    if self.extended and peer.role == "leader":
                         for other in peer.running._outbound.peers.values():
                             other.append_size_max = constants.PACKED_APPEND_SIZE_MAX
                     self.around_iteration(peer, lambda peer=peer: peer.guard(peer.run_iteration))  # type: ignore[misc]
@@ -120,7 +119,7 @@ class ScriptedCluster(VirtualCluster):
             self.syncs.pop(peer_id, None)
 
     def link_lost(self, peer: Peer, peer_id: str) -> None:
-        """Nobody notices a crash, so that messages of the crashed peer can still be delivered."""
+        """Do nothing: crashes go undetected, so that a crashed peer's messages can still be delivered."""
 
     def finish_sync(self, peer: Peer) -> None:
         """Finish the background sync of a peer."""
@@ -129,7 +128,7 @@ class ScriptedCluster(VirtualCluster):
     # --- links ------------------------------------------------------------------------------------------------------
 
     def cut_off(self, *groups: Iterable[str]) -> None:
-        """Cut the links between these groups. Messages on the way between them are lost."""
+        """Cut the links between these groups, and drop the messages in flight on them."""
         parts = [set(group) for group in groups]
         self.cut = {
             (a, b) for part in parts for other in parts if part is not other for a in part for b in other if a != b
@@ -140,13 +139,13 @@ class ScriptedCluster(VirtualCluster):
     def deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         frames = [frames[0], *with_single_entries(frames[1:])]
         held = Held(source, target, False, self.identity(source, target), frames[1], frames)
-        self._asked[held.identity, frames[0]] = held.message_type
+        self._request_types[held.identity, frames[0]] = held.message_type
         if held.message_type in _SHOWN:
             self._hold(held)
 
     def _deliver_reply(self, source: str, target: str, identity: int, frames: list[bytes]) -> None:
         name = self._routing_ids[target, source, identity]
-        self._hold(Held(source, target, True, name, self._asked[name, frames[0]], frames))
+        self._hold(Held(source, target, True, name, self._request_types[name, frames[0]], frames))
 
     def _hold(self, held: Held) -> None:
         is_lost = (held.source, held.target) in self.cut
@@ -155,7 +154,7 @@ class ScriptedCluster(VirtualCluster):
             self.links.setdefault((held.source, held.target), []).append(held)
 
     def hand_over(self, held: Held, *, identity: bytes | None = None) -> None:
-        """Deliver a message over its own connection, or over a new one with this identity. The receiver gets a turn."""
+        """Deliver a message over its own connection, or over a new one with this identity, and wake the receiver."""
         peer = self.peers[held.target]
         if not held.is_reply:
             peer.deliver("", [identity or held.identity, *held.frames])

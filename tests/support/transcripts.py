@@ -1,30 +1,31 @@
-"""Run scenarios that are written as text, and compare what happens literally (tests/README.md, "Transcripts").
+"""Runs scenarios written as text, and compares their output verbatim (tests/README.md, "Transcripts").
 
-The format is that of the interaction tests of etcd's raft. A block has one or more commands, the line ``----``, and the
+The format follows the interaction tests of etcd-io/raft. A block has one or more commands, the line ``----``, and the
 output, up to an empty line. Lines that begin with # are comments. Peers are named by letters. These are the commands:
 
-    peers N [ours] [prevote] [NAME=VALUE ...]
-                                      create a cluster of N peers, without starting them. ``ours``: they have exchanged
+    peers N [extended] [prevote] [NAME=VALUE ...]
+                                      create a cluster of N stopped peers. ``extended``: they have exchanged
                                       Capabilities. ``prevote``: elections begin with a pre-vote
     given A 1 1 2 [term 5]            before the start, give A a log with entries of these terms, and a current term
     start [A B ...]                   start these peers, or all; also after a crash
-    add D AB                          create a new peer that is not a member. Its configuration file has A and B
+    add D AB                          create a non-member D with the peer list A, B
     crash A                           A loses what it has not synced, its messages and its connections
-    rollback A                        A, which is down, gets the disk that it had right after the bootstrap
-    timeout A                         the election timeout of A passes
-    elapse A 70                       70 ms pass at A
-    deliver A->B [2] [again] [anew]   deliver the first (or second ...) message from A to B. ``again``: keep a copy that
-                                      can be delivered later. ``anew``: over another connection
-    drop A->B [all]                   lose the first message, or all
+    rollback A                        restore the disk of the stopped peer A to its state after bootstrap
+    timeout A                         fire the election timeout of A
+    elapse A 70                       advance the clock of A by 70 ms
+    deliver A->B [2] [keep] [reconnect]
+                                      deliver the first (or second ...) message from A to B. ``keep``: leave a copy in
+                                      the link. ``reconnect``: use a new connection
+    drop A->B [all]                   drop the first message, or all
     settle [AB]                       deliver all messages, without showing them, until there are none left
     cut A|BC, heal                    separate these groups of peers; connect all peers again
     update A x                        a client sends an update to A. Its entry is shown as x
-    change A ABD                      a client asks A to make these peers the members
-    read A                            a client asks A for the index of a linearizable read
+    change A ABD                      a client requests this membership from A
+    read A                            a client sends ReadIndex to A
     compact A 3                       A replaces its entries up to 3 with a snapshot
-    slow A, synced A                  A syncs in the background while it leads; that sync is done
+    slow A, synced A                  make A sync in the background as leader; complete that sync
     state                             show the state of every peer
-    COMMAND & COMMAND                 run both in the same turn of the peer
+    COMMAND & COMMAND                 run both in the same loop iteration
 
 Unknown commands are errors, and so is delivering or dropping a message that does not exist. After every command, the
 invariants of `support.invariants` are checked.
@@ -86,7 +87,7 @@ class Transcript:
         self._shows_messages = True
         self._seen: dict[str, tuple[dict[str, str], list[LogEntry]]] = {}
         self._names: dict[bytes, str] = {}
-        self._heard: dict[bytes, int] = {}
+        self._reply_counts: dict[bytes, int] = {}
 
     def run(self, line: str) -> list[str]:
         """Run a line of commands, and return the output."""
@@ -102,8 +103,8 @@ class Transcript:
                 raise TranscriptError(f"{line}: {error!r}") from error
         self._cluster.work()
         for peer in self._cluster.peers.values():
-            self._out += self._news(peer)
-        self._hear_clients()
+            self._out += self._changes(peer)
+        self._show_client_replies()
         self._invariants.check_running()
         return self._out
 
@@ -118,13 +119,13 @@ class Transcript:
     def _do_peers(self, count: str, *options: str) -> None:
         settings = {name: int(value) for name, _, value in (each.partition("=") for each in options if "=" in each)}
         words = {each for each in options if "=" not in each}
-        if not words <= {"ours", "prevote"}:
+        if not words <= {"extended", "prevote"}:
             raise ValueError(words)
         self._cluster = ScriptedCluster(
-            int(count), own="ours" in words, prevent_spiral_elections="prevote" in words, **settings
+            int(count), extended="extended" in words, prevent_spiral_elections="prevote" in words, **settings
         )
         self._cluster.on_message = self._show_message
-        self._cluster.around_iteration = self._show_turn
+        self._cluster.around_iteration = self._show_iteration
         self._invariants = Invariants(self._cluster)
 
     def _do_given(self, name: str, *terms: str) -> None:
@@ -140,7 +141,7 @@ class Transcript:
     def _do_start(self, *names: str) -> None:
         for peer_id in self._ids("".join(names)) or self._cluster.ids:
             self._cluster.start(peer_id)
-            self._news(self._cluster.peers[peer_id])
+            self._changes(self._cluster.peers[peer_id])
 
     def _do_add(self, name: str, configured: str) -> None:
         self._cluster.add(str(ord(name) - ord("A") + 1), self._ids(configured))
@@ -177,12 +178,12 @@ class Transcript:
 
     def _do_deliver(self, name: str, *options: str) -> None:
         link = self._link(name)
-        numbers = [int(each) for each in options if each not in ("again", "anew")]
+        numbers = [int(each) for each in options if each not in ("keep", "reconnect")]
         position = numbers[0] - 1 if numbers else 0
-        held = link[position] if "again" in options else link.pop(position)
+        held = link[position] if "keep" in options else link.pop(position)
         if self._cluster.is_stale(held):
-            self._say(f"{name}: lost, {letter(held.target)} has another connection")
-        self._cluster.hand_over(held, identity=b"anew" if "anew" in options else None)
+            self._print(f"{name}: lost, {letter(held.target)} has another connection")
+        self._cluster.hand_over(held, identity=b"reconnect" if "reconnect" in options else None)
 
     def _do_drop(self, name: str, *options: str) -> None:
         link = self._link(name)
@@ -205,7 +206,7 @@ class Transcript:
     def _do_heal(self) -> None:
         self._cluster.heal()
 
-    def _do_update(self, name: str, data: str, *options: str) -> None:
+    def _do_update(self, name: str, data: str) -> None:
         with self._cluster.clock_of(self._peer(name)):
             self._names[self._cluster.update(self._peer(name).id, data.encode())] = data
 
@@ -222,9 +223,9 @@ class Transcript:
 
     def _do_compact(self, name: str, index: str) -> None:
         self._peer(name).compact(int(index))
-        self._say(f"{name}: snapshot of {index}")
+        self._print(f"{name}: snapshot of {index}")
         self._seen.pop(self._peer(name).id)
-        self._news(self._peer(name))
+        self._changes(self._peer(name))
 
     def _do_slow(self, name: str) -> None:
         self._cluster.slow.add(self._peer(name).id)
@@ -234,21 +235,21 @@ class Transcript:
 
     def _do_state(self) -> None:
         for peer in self._cluster.peers.values():
-            facts = [f"{name} {value}" for name, value in self._facts(peer).items() if value]
+            state = [f"{name} {value}" for name, value in self._state(peer).items() if value]
             log = " ".join(f"{entry.index}:{entry.term}" for entry in self._entries(peer))
-            self._say(f"{letter(peer.id)}: {', '.join([*facts, f'log {log}' if log else 'no log'])}")
+            self._print(f"{letter(peer.id)}: {', '.join([*state, f'log {log}' if log else 'no log'])}")
 
-    # --- what is shown ----------------------------------------------------------------------------------------------
+    # --- output -----------------------------------------------------------------------------------------------------
 
-    def _say(self, line: str) -> None:
+    def _print(self, line: str) -> None:
         self._out.append(line)
 
-    def _show_turn(self, peer: Peer, turn: Callable[[], None]) -> None:
-        """Show how a peer has changed, then what it sends."""
+    def _show_iteration(self, peer: Peer, iterate: Callable[[], None]) -> None:
+        """Run an iteration, and show the peer's state changes before the messages that it sends."""
         position = len(self._out)
-        turn()
-        self._out[position:position] = self._news(peer)
-        self._hear_clients()
+        iterate()
+        self._out[position:position] = self._changes(peer)
+        self._show_client_replies()
 
     @staticmethod
     def _entries(peer: Peer) -> list[LogEntry]:
@@ -256,7 +257,7 @@ class Transcript:
         return list(log.read(log.first_index, log.last_index, 1 << 30)) if log.last_index >= log.first_index else []
 
     @staticmethod
-    def _facts(peer: Peer) -> dict[str, str]:
+    def _state(peer: Peer) -> dict[str, str]:
         if peer.engine is None:
             return {"is": "stopped" if peer.failure is not None else "down"}
         raft = peer.engine.raft
@@ -269,29 +270,29 @@ class Transcript:
             "members": letters(peer.members),
         }
 
-    def _news(self, peer: Peer) -> list[str]:
-        """Describe what has changed at a peer since the last call."""
-        name, facts, entries = letter(peer.id), self._facts(peer), self._entries(peer)
-        known, before = self._seen.get(peer.id, (facts, entries))
-        self._seen[peer.id] = (facts, entries)
+    def _changes(self, peer: Peer) -> list[str]:
+        """Describe the changes of a peer's state since the last call."""
+        name, state, entries = letter(peer.id), self._state(peer), self._entries(peer)
+        known, before = self._seen.get(peer.id, (state, entries))
+        self._seen[peer.id] = (state, entries)
         if peer.engine is None:
-            return [f"{name}: stops: {peer.failure}"] if facts != known and peer.failure is not None else []
-        news = [f"{what} {value}" for what, value in facts.items() if value and value != known.get(what)]
+            return [f"{name}: stops: {peer.failure}"] if state != known and peer.failure is not None else []
+        changes = [f"{what} {value}" for what, value in state.items() if value and value != known.get(what)]
         kept = sum(1 for now, then in zip(entries, before, strict=False) if now == then)
         if kept < len(before):
-            news.append(f"cuts its log back to {before[0].index + kept - 1}")
+            changes.append(f"truncates its log to {before[0].index + kept - 1}")
         if kept < len(entries):
-            news.append("appends " + " ".join(map(entry_text, entries[kept:])))
-        return [f"{name}: {', '.join(news)}"] if news else []
+            changes.append("appends " + " ".join(map(entry_text, entries[kept:])))
+        return [f"{name}: {', '.join(changes)}"] if changes else []
 
-    def _hear_clients(self) -> None:
+    def _show_client_replies(self) -> None:
         for request_id, replies in self._cluster.client_replies.items():
-            for frames in replies[self._heard.get(request_id, 0) :]:
+            for frames in replies[self._reply_counts.get(request_id, 0) :]:
                 if request_id in self._names:
-                    self._say(f"client: {self._names[request_id]}: {response_text(self._names[request_id], frames)}")
-            self._heard[request_id] = len(replies)
+                    self._print(f"client: {self._names[request_id]}: {response_text(self._names[request_id], frames)}")
+            self._reply_counts[request_id] = len(replies)
 
     def _show_message(self, held: Held, is_lost: bool) -> None:
         if self._shows_messages:
             lost = " (lost)" if is_lost else ""
-            self._say(f"  {letter(held.source)}->{letter(held.target)} {message_text(held)}{lost}")
+            self._print(f"  {letter(held.source)}->{letter(held.target)} {message_text(held)}{lost}")

@@ -1,14 +1,14 @@
-"""A cluster in the virtual time of the simulator, for tests that send requests by hand and look into single peers.
+"""A cluster in the simulator's virtual time, for tests that craft requests and inspect individual peers.
 
-Its logs are in memory and know what is durable. Its links deliver messages after a fixed delay, unless they are cut. A
-reset gives a connection a new socket identity.
+Logs are in memory and track which entries are durable. Links deliver messages after a fixed delay unless they are cut.
+A reset gives a connection a new socket identity.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import msgpack
 import pytest
@@ -40,10 +40,10 @@ from zmqraft.testing.simulator.peer import SimulatedPeer
 
 SECRET = b"secret"
 WALL_START = 1_800_000_000.0
-#: The first bytes of a snapshot from `Peer.compact`.
+#: The prefix of a snapshot written by `Peer.compact`.
 _STATE = b"entries:"
-#: How many frames zmq-raft knows in these messages. It neither sends nor reads the frames that ours add.
-_FOREIGN_SIZES = {REQUEST_CONFIG: 3, REQUEST_LOG_INFO: 3, REQUEST_VOTE: 7, INSTALL_SNAPSHOT: 10}
+#: The number of frames that zmq-raft defines for these messages. It neither sends nor reads extension frames.
+_ZMQ_RAFT_FRAME_COUNTS = {REQUEST_CONFIG: 3, REQUEST_LOG_INFO: 3, REQUEST_VOTE: 7, INSTALL_SNAPSHOT: 10}
 
 
 def url_of(peer_id: str) -> str:
@@ -56,13 +56,13 @@ def settings_of(peer_id: str, ids: Iterable[str], **changes: object) -> Settings
     return Settings(id=peer_id, peers=peers, data=DataSettings("unused"), secret=SECRET, **changes)  # type: ignore[arg-type]
 
 
-def sync_in_background(patch: pytest.MonkeyPatch, duration_s: float | None) -> None:
-    """Let leaders sync in the background for ``duration_s`` virtual seconds, or in their turn if it is None."""
-    patch.setattr(VirtualCluster, "sync_s", duration_s)
+def sync_in_background(patch: pytest.MonkeyPatch, duration: float | None) -> None:
+    """Make leaders sync in the background for ``duration`` virtual seconds, or inline if it is None."""
+    patch.setattr(VirtualCluster, "sync_duration", duration)
 
 
 class _Machine(StateMachineBase):
-    """Records the entries of a peer."""
+    """A state machine that records the applied entries in `Peer.applied`."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -81,7 +81,7 @@ class _Machine(StateMachineBase):
 
 
 class Peer(SimulatedPeer):
-    """A peer whose log and state file are in memory, and survive crashes."""
+    """A peer with an in-memory log and state file, whose synced contents survive crashes."""
 
     log: MemoryLog  # type: ignore[assignment]
     persistence: MemoryPersistence  # type: ignore[assignment]
@@ -90,13 +90,13 @@ class Peer(SimulatedPeer):
         settings = settings_of(peer_id, [peer_id], **cluster.settings)
         super().__init__(cluster, settings, lambda: _Machine(self), cluster.random)
         self.cluster = cluster
-        #: The members in its configuration file.
+        #: The peer list in its configuration file.
         self.configured: list[str] | None = None
         self.wipe()
         if cluster.is_bootstrapped:
             self.roll_back()
         self.applied: list[LogEntry] = []
-        #: How far its wall clock is ahead of the others, in seconds.
+        #: The offset of its wall clock, in seconds.
         self.clock_step = 0.0
 
     def start(self) -> None:
@@ -108,18 +108,18 @@ class Peer(SimulatedPeer):
         self.log, self.persistence = MemoryLog(clock=self.wall_seconds), MemoryPersistence()
 
     def roll_back(self) -> None:
-        """Give a stopped peer the disk that it had right after the bootstrap. It cannot notice what it has lost."""
+        """Restore a stopped peer's disk to its state right after bootstrap. The peer cannot detect the loss."""
         self.wipe()
         self.persistence.update_admission(AdmissionRecord(cluster_id=self.cluster.cluster_id).encode())
 
     def _open(self) -> None:
-        """The log and the state file are there."""
+        """Do nothing, because in-memory storage needs no opening."""
 
     def wall_seconds(self) -> float:
         return self.cluster.wall + self.clock_step
 
     def sync(self, sync: BackgroundSync) -> None:
-        self.later(self.cluster.sync_s or 0.0, lambda: self.finish_sync(sync))
+        self.later(self.cluster.sync_duration or 0.0, lambda: self.finish_sync(sync))
 
     @property
     def term(self) -> int:
@@ -130,7 +130,7 @@ class Peer(SimulatedPeer):
         return list(log.read(1, log.last_index, 1 << 30)) if log.last_index else []
 
     def set_log(self, *terms: int, term: int | None = None) -> None:
-        """Give a peer a log with entries of these terms before it starts. Its own term is the last one, or ``term``."""
+        """Create a log with entries of these terms before the start. The current term defaults to the last one."""
         entries = [
             LogEntry(index, entry_term, EntryType.STATE, new_request_id(WALL_START), b"%d:%d" % (index, entry_term))
             for index, entry_term in enumerate(terms, 1)
@@ -138,18 +138,23 @@ class Peer(SimulatedPeer):
         self.put_log(entries, term if term is not None else (terms[-1] if terms else 0))
 
     def put_log(self, entries: list[LogEntry], term: int) -> None:
-        """Give a peer these entries and this term before it starts."""
+        """Store these entries and this term before the start."""
         if entries:
             self.log.append(EntryBatch.from_entries(entries))
             self.log.sync()
         self.persistence.update_vote(term, None)
+
+    @property
+    def data(self) -> list[bytes]:
+        """The payloads of the applied updates."""
+        return [entry.data for entry in self.applied if entry.is_state]
 
     def terms(self) -> list[int]:
         return [entry.term for entry in self.entries()]
 
     @property
     def members(self) -> str:
-        """Return the ids in its configuration: old and new ones if it is joint."""
+        """The member ids as a string: "123", or "123 124" for a joint configuration."""
         configuration = self.running.raft.configuration
         lists = [configuration.old, configuration.peers] if configuration.old is not None else [configuration.peers]
         return " ".join("".join(sorted(peer_id for peer_id, _ in peers)) for peers in lists)
@@ -172,21 +177,21 @@ class Peer(SimulatedPeer):
 
 
 class VirtualCluster(ClusterBase[Peer]):
-    #: How many virtual seconds a leader syncs in the background. If None, it syncs in its turn.
-    sync_s: ClassVar[float | None] = None
+    #: Virtual seconds that a leader's background sync takes. None means inline syncs.
+    sync_duration: ClassVar[float | None] = None
     peer_type: ClassVar[type[Peer]] = Peer
 
     def __init__(
         self, size: int = 3, seed: int = 1, delay: float = 0.001, *, is_bootstrapped: bool = True, **settings: object
     ) -> None:
         """With ``is_bootstrapped``, peers are admitted from the start, so a test need not start all of them."""
-        super().__init__(syncs_in_background=self.sync_s is not None)
+        super().__init__(syncs_in_background=self.sync_duration is not None)
         self.limits.uncommitted_count_max = Limits.uncommitted_count_max
         self.now = 100.0
         self.is_bootstrapped = is_bootstrapped
-        #: The id of a bootstrapped cluster. Two clusters need different seeds to tell each other apart.
+        #: The id of a bootstrapped cluster. Two clusters differ only if their seeds do.
         self.cluster_id = f"{seed:016x}"
-        #: How far all wall clocks were set ahead, in seconds.
+        #: The offset of all wall clocks, in seconds.
         self.wall_step = 0.0
         self.random = Random(seed)
         self.delay = delay
@@ -194,11 +199,11 @@ class VirtualCluster(ClusterBase[Peer]):
         self.ids = [str(number) for number in range(1, size + 1)]
         self.peers = {peer_id: self.peer_type(self, peer_id) for peer_id in self.ids}
         self.cut: set[tuple[str, str]] = set()
-        #: Peers that ignore our own messages, like those of zmq-raft.
-        self.foreign: set[str] = set()
+        #: Peers that emulate zmq-raft by ignoring extensions.
+        self.zmq_raft_ids: set[str] = set()
         self.client_replies: dict[bytes, list[list[bytes]]] = {}
         self.sent: list[tuple[str, str, list[bytes]]] = []
-        #: Changes the reply of a peer: (peer id, frames) -> frames. The message id comes first.
+        #: A hook that rewrites a peer's reply: (peer id, frames) -> frames. The message id comes first.
         self.change_reply: Callable[[str, list[bytes]], list[bytes]] | None = None
         #: Called after each event.
         self.on_event: Callable[[], None] = lambda: None
@@ -216,7 +221,7 @@ class VirtualCluster(ClusterBase[Peer]):
             self.peers[peer_id].start()
 
     def add(self, peer_id: str, configured: Iterable[str]) -> Peer:
-        """Create a peer whose configuration file has these members. It still has to be started."""
+        """Create a stopped peer with the peer list ``configured``."""
         for peer in self.peers.values():
             peer.configured = peer.configured or list(self.ids)
         self.ids.append(peer_id)
@@ -235,13 +240,13 @@ class VirtualCluster(ClusterBase[Peer]):
                 self.link_lost(other, peer_id)
 
     def link_lost(self, peer: Peer, peer_id: str) -> None:
-        """Break the connection from one peer to another, and tell the former."""
+        """Break the connection from one peer to another, and notify the former."""
         self.link_closed(peer, peer_id)
         if peer.engine is not None:
             peer.call_soon(lambda: peer.running.link_lost(peer_id, peer.now()))
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Let only peers of the same group reach each other. A peer without a group reaches nobody."""
+        """Allow communication only within each group. A peer in no group is isolated."""
         self.cut = self.ways_between(groups)
 
     def heal(self) -> None:
@@ -275,7 +280,7 @@ class VirtualCluster(ClusterBase[Peer]):
                 self.link_closed(peer, action.peer_id)
                 continue
             if self._last_sent.get(pair) == self.now and not action.keep:
-                continue  # with ZMQ_SNDHWM 1, the message before it has not left yet
+                continue  # With ZMQ_SNDHWM 1, the previous message is still queued.
             self._last_sent[pair] = self.now
             frames, entries = action.message
             message = frames + (entries.frames() if entries is not None else [])
@@ -287,7 +292,7 @@ class VirtualCluster(ClusterBase[Peer]):
         connection = (source, target, self._identities.get((source, target), 0))
         if connection not in self._routing_ids:
             engine = self.peers[source].engine
-            is_plain = engine is None or {source, target} & self.foreign
+            is_plain = engine is None or {source, target} & self.zmq_raft_ids
             identity = repr(connection).encode() if is_plain else engine.routing_id(target)
             self._routing_ids[connection], self._connections[identity] = identity, connection
         return self._routing_ids[connection]
@@ -300,13 +305,13 @@ class VirtualCluster(ClusterBase[Peer]):
         identity = self.identity(source, target)
 
         def arrive() -> None:
-            peer = self.peers.get(target)  # a configuration may name a peer that does not run
+            peer = self.peers.get(target)  # A configuration may list a peer that does not exist.
             if peer is None or (source, target) in self.cut or peer.engine is None:
                 return
-            if target in self.foreign and frames[1] in (CAPABILITIES, PACKED_APPEND, PING, FRAGMENT):
+            if target in self.zmq_raft_ids and frames[1] in (CAPABILITIES, PACKED_APPEND, PING, FRAGMENT):
                 return
-            foreign_size = _FOREIGN_SIZES.get(frames[1]) if {source, target} & self.foreign else None
-            peer.deliver("", [identity, *frames[:foreign_size]])
+            frame_count = _ZMQ_RAFT_FRAME_COUNTS.get(frames[1]) if {source, target} & self.zmq_raft_ids else None
+            peer.deliver("", [identity, *frames[:frame_count]])
 
         self.at(self.now + self.delay, arrive)
 
@@ -350,26 +355,26 @@ class VirtualCluster(ClusterBase[Peer]):
         return result[1] if result is not None and result[0] and isinstance(result[1], int) else None
 
     def commit(self, data: bytes) -> int:
-        """Send an update to the leader, and repeat it with the same id until it is committed. Return its index."""
+        """Send an update to the leader, and retry with the same id until it is committed. Return its index."""
         request_id = new_request_id(self.wall)
         for _ in range(20):
             self.client_replies.pop(request_id, None)
             self.update(self.leader().id, data, request_id)
-            self._run_until_answered(request_id)
+            self._run_until_final_reply(request_id)
             index = self.committed(request_id)
             if index is not None:
                 return index
             if self.result(request_id) == (False, ABSENT):
-                # The update may already be in a snapshot that came without request ids.
+                # The update may already be in a snapshot that was sent without request ids.
                 self.run(1.0)
                 request_id = new_request_id(self.wall)
-        raise AssertionError("20 leaders in a row refused an update")
+        raise AssertionError("20 leaders in a row rejected an update")
 
-    def _run_until_answered(self, request_id: bytes) -> None:
+    def _run_until_final_reply(self, request_id: bytes) -> None:
         self.run_until(lambda: self.result(request_id) not in (None, (True, ABSENT)))
 
     def request_change(self, peer_id: str, ids: Iterable[str], request_id: bytes | None = None) -> bytes:
-        """Ask a peer to change the members, and return the request id. `change_result` returns the reply."""
+        """Request a membership change, and return the request id. `change_result` returns the reply."""
         request_id = request_id or new_request_id(self.wall)
         value = [[each, url_of(each)] for each in ids]
         self.request(peer_id, request_id, Protocols.CONFIG_UPDATE.encode_request(b"&", SECRET, value))
@@ -386,7 +391,7 @@ class VirtualCluster(ClusterBase[Peer]):
         return value if status == CONFIG_ACCEPTED and isinstance(value, int) else None
 
     def change(self, ids: Iterable[str]) -> int:
-        """Ask the leader to change the members, and repeat that until it is done. Return the index of the change."""
+        """Request a membership change from the leader, and retry until it completes. Return its index."""
         request_id = new_request_id(self.wall)
         for _ in range(20):
             self.client_replies.pop(request_id, None)
@@ -395,14 +400,71 @@ class VirtualCluster(ClusterBase[Peer]):
             if (index := self.changed(request_id)) is not None:
                 return index
             assert (self.change_result(request_id) or (None,))[0] == CONFIG_NOT_LEADER, self.change_result(request_id)
-        raise AssertionError("20 leaders in a row refused a change")
+        raise AssertionError("20 leaders in a row rejected a change")
 
-    def transfer(self, target_id: str | None, *, must: bool = False) -> None:
-        """Let the leader hand over its leadership."""
+    def transfer(self, target_id: str | None, *, force: bool = False) -> None:
+        """Start a leadership transfer."""
         leader = self.leader()
-        leader.running.transfer.begin(target_id, self.now, "test", force=must)
+        leader.running.transfer.begin(target_id, self.now, "test", force=force)
         leader.wake()
 
     def inject(self, target: str, message_id: int, frames: list[bytes], identity: bytes = b"x>1#9") -> None:
         """Send a raw message to the ROUTER socket of a peer."""
         self.peers[target].deliver("", [identity, encode_uint(message_id), *frames])
+
+
+def started(size: int = 3, *, zmq_raft: bool = False, **options: Any) -> tuple[VirtualCluster, list[Peer]]:
+    """Return a cluster that has elected a leader, and its peers, leader first. ``zmq_raft`` disables extensions."""
+    cluster = VirtualCluster(size, **options)
+    cluster.zmq_raft_ids = set(cluster.ids if zmq_raft else ())
+    cluster.start()
+    leader = cluster.leader()
+    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer is not leader)
+
+
+def settled(size: int = 3, **options: Any) -> tuple[VirtualCluster, list[Peer]]:
+    """Like `started`, but all peers have applied the update b"first", and the cluster is idle."""
+    cluster, peers = started(size, **options)
+    cluster.commit(b"first")
+    cluster.run(1.0)
+    return cluster, peers
+
+
+def append(term: int, prev_index: int, prev_term: int, commit: int, *entries: bytes, leader: str = "2") -> list[bytes]:
+    """Return the frames of an AppendEntries request."""
+    values = (leader, term, prev_index, prev_term, commit, list(entries))
+    return Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, *values)
+
+
+def entry(index: int, term: int, data: bytes = b"x") -> bytes:
+    return LogEntry(index, term, EntryType.STATE, new_request_id(WALL_START), data).to_bytes()
+
+
+class Follower:
+    """Peer 1 of three, with a log of entries of these terms. The test acts as the leader, peer 2."""
+
+    def __init__(self, *terms: int, term: int | None = None) -> None:
+        self.cluster = VirtualCluster(3)
+        self.peer = self.cluster.peers["1"]
+        self.peer.set_log(*terms, term=term)
+        self.cluster.start("1")
+        self.cluster.run(0.0)
+        self.message_id = 0
+
+    def send(
+        self, frames: list[bytes], message_id: int | None = None, identity: bytes = b"leader"
+    ) -> tuple[object, ...] | None:
+        """Send a message, and return the decoded reply, or None if there is none."""
+        if message_id is None:
+            self.message_id += 1
+            message_id = self.message_id
+        key = encode_uint(message_id)
+        before = len(self.cluster.client_replies.get(key, []))
+        self.peer.deliver("", [identity, key, *frames])
+        self.cluster.run(0.001)
+        replies = self.cluster.client_replies.get(key, [])
+        return Protocols.APPEND_ENTRIES.decode_response(replies[-1]) if len(replies) > before else None
+
+    @property
+    def commit_index(self) -> int:
+        return self.peer.running.raft.commit_index

@@ -1,4 +1,4 @@
-"""Peers that start without data: bootstrap, recovery, joining and promotion. In virtual time."""
+"""Admission of peers that start without data: bootstrap, recovery, joining and promotion."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
 
@@ -16,33 +16,24 @@ def empty_cluster(size: int = 3, **options: Any) -> VirtualCluster:
 
 
 def running(size: int = 3, **options: Any) -> tuple[VirtualCluster, list[Peer]]:
-    """Return a cluster in which all peers have one update, and its peers, the leader first."""
-    cluster = empty_cluster(size, **options)
-    cluster.start()
-    cluster.commit(b"first")
-    cluster.run(1.0)
-    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer.role != "leader")
+    return settled(size, is_bootstrapped=False, **options)
 
 
-def restart(peer: Peer, *, wiped: bool = False, listing: str = "") -> None:
+def restart(peer: Peer, *, wiped: bool = False, peer_list: str = "") -> None:
     if peer.engine is not None:
         peer.cluster.crash(peer.id)
     if wiped:
         peer.wipe()
-    peer.configured = list(listing) or peer.configured
+    peer.configured = list(peer_list) or peer.configured
     peer.start()
 
 
-def waits(peer: Peer) -> tuple[str, list[str]] | None:
+def admission_state(peer: Peer) -> tuple[str, list[str]] | None:
     status = peer.running.status(peer.now())["admission"]
     return status and (status["state"], status["waitingFor"])
 
 
-def data(peer: Peer) -> list[bytes]:
-    return [entry.data for entry in peer.applied if entry.is_state]
-
-
-def ask(peer: Peer, protocol: Any, *values: object) -> Any:
+def call(peer: Peer, protocol: Any, *values: object) -> Any:
     """Return the decoded response to a request, or None if there is none."""
     peer.cluster.request(peer.id, b"\7", protocol.encode_request(protocol.message_type, SECRET, *values))
     peer.cluster.run(0.0)
@@ -55,7 +46,7 @@ class TestBootstrap:
         cluster = empty_cluster()
         cluster.start("1", "2")
         cluster.run(20.0)
-        assert [waits(peer) for peer in cluster.alive] == [("bootstrapping", ["3"])] * 2
+        assert [admission_state(peer) for peer in cluster.alive] == [("bootstrapping", ["3"])] * 2
         assert "1 has started without data and is bootstrapping: waiting for 3" in caplog.text
         cluster.start("3")
         cluster.commit(b"first")
@@ -70,10 +61,10 @@ class TestBootstrap:
             cluster.peers[peer_id].configured = list("123")
         cluster.start()
         cluster.run(10.0)
-        assert waits(cluster.peers["1"]) == ("bootstrapping", ["3"])
-        assert waits(cluster.peers["5"]) == ("bootstrapping", ["1", "2"])
+        assert admission_state(cluster.peers["1"]) == ("bootstrapping", ["3"])
+        assert admission_state(cluster.peers["5"]) == ("bootstrapping", ["1", "2"])
         for peer_id in "12":
-            restart(cluster.peers[peer_id], listing="12345")
+            restart(cluster.peers[peer_id], peer_list="12345")
         cluster.commit(b"first")
 
     def test_slow_founder_skips_recovery(self) -> None:
@@ -83,7 +74,7 @@ class TestBootstrap:
         cluster.commit(b"first")
 
     def test_stale_report_does_not_prove_empty_log(self) -> None:
-        """1 sees 3 empty. Then 2 and 3 commit, 2 loses its disk, and only now 1 sees 2, empty."""
+        """Peer 1 sees 3 empty. Then 2 and 3 commit, 2 loses its disk, and only then 1 sees 2 empty."""
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()
         cluster.start("1", "3")
@@ -97,7 +88,7 @@ class TestBootstrap:
         cluster.run(10.0)
         assert not cluster.leaders
         restart(three)
-        cluster.run_until(lambda: all(data(peer) == [b"sold"] for peer in cluster.alive))
+        cluster.run_until(lambda: all(peer.data == [b"sold"] for peer in cluster.alive))
 
     def test_cluster_id_is_unique_per_bootstrap(self) -> None:
         ids = [{peer.running.cluster_id for peer in running(seed=seed)[1]} for seed in (1, 2)]
@@ -108,25 +99,25 @@ class TestBootstrap:
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()
         cluster.start("1")
-        assert "only just started" in ask(one, Protocols.BOOTSTRAP)[1]
+        assert "only just started" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.run(3.0)
-        assert "no leader can be elected without 2, 3" in ask(one, Protocols.BOOTSTRAP)[1]
+        assert "no leader can be elected without 2, 3" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.start("2")
         cluster.run(1.0)
-        assert ask(one, Protocols.BOOTSTRAP) == (True, None)
+        assert call(one, Protocols.BOOTSTRAP) == (True, None)
         cluster.commit(b"first")
         cluster.start("3")
-        cluster.run_until(lambda: three.role == "follower" and data(three) == [b"first"])
-        assert "already belongs" in ask(one, Protocols.BOOTSTRAP)[1]
+        cluster.run_until(lambda: three.role == "follower" and three.data == [b"first"])
+        assert "already belongs" in call(one, Protocols.BOOTSTRAP)[1]
 
         restart(one, wiped=True)
         restart(two, wiped=True)
         cluster.crash("3")
         cluster.run(10.0)
-        assert waits(one) == ("bootstrapping", ["3"])
+        assert admission_state(one) == ("bootstrapping", ["3"])
         cluster.start("3")
         cluster.run(1.0)
-        assert "is recovering" in ask(one, Protocols.BOOTSTRAP)[1]
+        assert "is recovering" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.run(10.0)
         assert not cluster.leaders
 
@@ -141,13 +132,13 @@ class TestRecovery:
         restart(c)
         cluster.run(10.0)
         assert not cluster.leaders
-        assert waits(b) == ("recovering", [a.id])
-        assert ask(b, Protocols.REQUEST_VOTE, c.id, 99, 99, 99) is None
+        assert admission_state(b) == ("recovering", [a.id])
+        assert call(b, Protocols.REQUEST_VOTE, c.id, 99, 99, 99) is None
         restart(a)
         cluster.run_until(lambda: b.role == "follower")
         cluster.crash(a.id)
         cluster.commit(b"later")
-        cluster.run_until(lambda: data(b) == data(c) == [b"first", b"sold", b"later"])
+        cluster.run_until(lambda: b.data == c.data == [b"first", b"sold", b"later"])
 
     @pytest.mark.parametrize("compacts", [False, True])
     def test_rolling_disk_replacement(self, compacts: bool) -> None:
@@ -160,7 +151,7 @@ class TestRecovery:
                 each.compact(index)
             restart(peer, wiped=True)
             cluster.run_until(lambda peer=peer: peer.role == "follower", 5.0)
-        assert [data(peer) for peer in peers] == [[b"first", b"more", b"more", b"more"]] * 3
+        assert [peer.data for peer in peers] == [[b"first", b"more", b"more", b"more"]] * 3
         assert {peer.running.cluster_id for peer in peers} == {cluster_id}
 
     def test_requires_all_other_members_across_restarts(self) -> None:
@@ -169,8 +160,8 @@ class TestRecovery:
         for is_wiped in (True, False):
             restart(wiped, wiped=is_wiped)
             cluster.run(5.0)
-            assert data(wiped) == [b"first"]
-            assert waits(wiped) == ("recovering", [down.id])
+            assert wiped.data == [b"first"]
+            assert admission_state(wiped) == ("recovering", [down.id])
         cluster.change(set(cluster.ids) - {down.id})
         cluster.run_until(lambda: wiped.role == "follower")
 
@@ -179,25 +170,25 @@ class TestRecovery:
         restart(wiped, wiped=True)
         cluster.run_until(lambda: wiped.role == "follower")
         restart(wiped)
-        assert ask(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
+        assert call(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
 
     def test_waits_for_uncommitted_entries(self) -> None:
-        """The leader still counts the acknowledgment of the lost disk."""
+        """The leader still counts the acknowledgment from before the wipe."""
         cluster, (leader, wiped, *others) = running(5, election_timeout_min=5000, election_timeout_max=6000)
         cluster.cut = {(leader.id, other.id) for other in others}
         cluster.update(leader.id, b"pending")
         cluster.run(0.1)
         restart(wiped, wiped=True)
         cluster.run(2.0)
-        assert waits(wiped) == ("recovering", [])
+        assert admission_state(wiped) == ("recovering", [])
         cluster.heal()
         cluster.run_until(lambda: wiped.role == "follower")
-        assert data(wiped) == [b"first", b"pending"]
+        assert wiped.data == [b"first", b"pending"]
 
     def test_cluster_configuration_overrides_peer_list(self) -> None:
         cluster, (_, wiped, _) = running()
         for is_wiped in (True, False):
-            restart(wiped, wiped=is_wiped, listing="12345")
+            restart(wiped, wiped=is_wiped, peer_list="12345")
             cluster.run_until(lambda: wiped.role == "follower")
             assert wiped.members == "123"
 
@@ -207,7 +198,7 @@ class TestRecovery:
         index = cluster.commit(b"second")
         cluster.add("4", "1234").start()
         cluster.change("1234")
-        restart(wiped, wiped=True, listing="12345")
+        restart(wiped, wiped=True, peer_list="12345")
         cluster.run_until(lambda: wiped.role == "follower")
         wiped.compact(index)
         assert wiped.log.snapshot.context.peers == [(each, url_of(each)) for each in "123"]
@@ -229,17 +220,17 @@ class TestGrowth:
         new = [cluster.add(peer_id, "123") for peer_id in "23"]
         cluster.start("2", "3")
         cluster.run(5.0)
-        assert [(peer.role, peer.members, data(peer)) for peer in new] == [("client", "1", [b"first"])] * 2
-        restart(one, listing="123")
+        assert [(peer.role, peer.members, peer.data) for peer in new] == [("client", "1", [b"first"])] * 2
+        restart(one, peer_list="123")
         cluster.run_until(lambda: all(peer.members == "123" for peer in cluster.alive))
         cluster.crash("1")
         cluster.commit(b"second")
-        assert data(cluster.leader()) == [b"first", b"second"]
+        assert cluster.leader().data == [b"first", b"second"]
 
     def test_retries_truncated_promotion(self) -> None:
         cluster, peers = running()
         for peer in peers:
-            restart(peer, listing="1234")
+            restart(peer, peer_list="1234")
         cluster.commit(b"second")
         leader, four = cluster.leader(), cluster.add("4", "1234")
         cluster.start("4")
@@ -255,24 +246,24 @@ class TestGrowth:
         cluster, (*members, dead) = running()
         cluster.crash(dead.id)
         monkeypatch.setattr("support.virtual_cluster.url_of", lambda id: url_of(dead.id if id == "4" else id))
-        listing = "".join(peer.id for peer in members) + "45"
-        for peer in (cluster.add("4", listing), cluster.add("5", listing)):
+        peer_list = "".join(peer.id for peer in members) + "45"
+        for peer in (cluster.add("4", peer_list), cluster.add("5", peer_list)):
             peer.start()
         cluster.run(3.0)
         for peer in members:
-            restart(peer, listing=listing)
+            restart(peer, peer_list=peer_list)
         cluster.run(10.0)
         assert cluster.leader().members == "1235"
 
     def test_peer_list_never_removes_or_adds_absent_peers(self) -> None:
         cluster, peers = running()
         for peer in peers:
-            restart(peer, listing=f"{peer.id}45")
+            restart(peer, peer_list=f"{peer.id}45")
         cluster.run(20.0)
         assert cluster.leader().members == "123"
 
     def test_removed_peer_is_not_promoted_again(self) -> None:
-        """In the end, no log has the removal, and no disk is left that has seen it."""
+        """The removal must survive compaction of all logs and replacement of all disks."""
         cluster, (*members, removed) = running(4)
         cluster.change(peer.id for peer in members)
         index = cluster.commit(b"second")
@@ -285,13 +276,13 @@ class TestGrowth:
             cluster.run_until(lambda peer=peer: peer.role == "follower")
         restart(removed, wiped=True)
         cluster.run(20.0)
-        assert (removed.role, data(removed)) == ("client", [b"first", b"second"])
+        assert (removed.role, removed.data) == ("client", [b"first", b"second"])
         assert not cluster.leader().running.learners(cluster.now)
         cluster.change("1234")
         cluster.run_until(lambda: removed.role == "follower")
 
     def test_admitted_learner_learns_of_removals_from_snapshot(self) -> None:
-        """It no longer polls, and the snapshot replaces the CONFIG entries. As a leader, it would undo the removal."""
+        """It no longer polls, and the snapshot replaces the CONFIG entries. As leader, it would undo the removal."""
         cluster, (*members, removed) = running(4)
         learner = cluster.add("5", "1234")
         learner.start()
@@ -324,7 +315,7 @@ class TestGrowth:
         cluster.request_change(leader.id, [leader.id, others[0].id])
         cluster.run(2.0)
         assert " " in leader.members
-        restart(leader, listing="12345")
+        restart(leader, peer_list="12345")
         cluster.heal()
         cluster.run(5.0)
         assert leader.members == "123"

@@ -1,4 +1,4 @@
-"""A leader that syncs in the background, in virtual time."""
+"""Background syncs on the leader."""
 
 from __future__ import annotations
 
@@ -7,57 +7,47 @@ from pathlib import Path
 
 import pytest
 
-from support.virtual_cluster import SECRET, VirtualCluster, sync_in_background
+from support.virtual_cluster import append, entry, settled, started, sync_in_background
 from zmqraft.errors import InvariantError, StorageFailedError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
+from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog
 from zmqraft.storage.fs.file_system import OsFileSystem
 
-WALL = 1_800_000_000.0
-
 
 @pytest.fixture
-def sync_s(monkeypatch: pytest.MonkeyPatch) -> float:
+def sync_duration(monkeypatch: pytest.MonkeyPatch) -> float:
     """Longer than a round trip between peers."""
     sync_in_background(monkeypatch, 0.05)
     return 0.05
 
 
-def entries(first: int, last: int, term: int = 1) -> EntryBatch:
-    return EntryBatch.from_entries(
-        [LogEntry(index, term, EntryType.STATE, new_request_id(WALL), b"data") for index in range(first, last + 1)]
-    )
+def entries(first: int, last: int) -> EntryBatch:
+    return EntryBatch.from_frames(first, [entry(index, 1) for index in range(first, last + 1)])
 
 
-def test_replicates_during_sync_and_acknowledges_after(sync_s: float) -> None:
-    """An entry is acknowledged only when it is on the leader's disk too, even if both followers have it.
+def test_replicates_during_sync_and_acknowledges_after(sync_duration: float) -> None:
+    """The leader acknowledges only after its own sync, even if both followers have the entry.
 
     See docs/faults.md, "Invariants", 4.
     """
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
-    cluster.commit(b"first")
-    cluster.run(1.0)
+    cluster, (leader, *_) = settled()
     began = cluster.now
     request_id = cluster.update(leader.id, b"second")
-    cluster.run(sync_s / 2)
+    cluster.run(sync_duration / 2)
     assert [peer.log.last_index for peer in cluster.peers.values()] == [3, 3, 3]
     assert leader.running.raft.synced_index == 2
     assert cluster.committed(request_id) is None
     assert len(leader.applied) == 2
     cluster.run_until(lambda: cluster.committed(request_id) == 3)
-    assert cluster.now - began == pytest.approx(sync_s, abs=4 * cluster.delay)
+    assert cluster.now - began == pytest.approx(sync_duration, abs=4 * cluster.delay)
 
 
-def test_single_node_acknowledges_only_synced_entries(sync_s: float) -> None:
+def test_single_node_acknowledges_only_synced_entries(sync_duration: float) -> None:
     """See docs/faults.md, row 19."""
-    cluster = VirtualCluster(1)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader,) = started(1)
     cluster.run(1.0)
     request_id = cluster.update("1", b"data")
-    cluster.run(sync_s / 2)
+    cluster.run(sync_duration / 2)
     assert leader.running.raft.commit_index == 1
     cluster.crash("1")
     cluster.start("1")
@@ -66,49 +56,42 @@ def test_single_node_acknowledges_only_synced_entries(sync_s: float) -> None:
     assert [entry for entry in leader.entries() if entry.is_state] == []
 
 
-def test_entries_appended_during_sync_wait_for_next_sync(sync_s: float) -> None:
-    cluster = VirtualCluster(1)
-    cluster.start()
-    leader = cluster.leader()
+def test_entries_appended_during_sync_wait_for_next_sync(sync_duration: float) -> None:
+    cluster, (leader,) = started(1)
     cluster.run(1.0)
     first = cluster.update("1", b"first")
-    cluster.run(sync_s / 2)
+    cluster.run(sync_duration / 2)
     second = cluster.update("1", b"second")
-    cluster.run(sync_s * 0.75)
+    cluster.run(sync_duration * 0.75)
     assert (cluster.committed(first), cluster.committed(second)) == (2, None)
     assert leader.running.raft.synced_index == 2
-    cluster.run(sync_s)
+    cluster.run(sync_duration)
     assert cluster.committed(second) == 3
 
 
-def test_ignores_sync_completed_after_step_down(sync_s: float) -> None:
+def test_ignores_sync_completed_after_step_down(sync_duration: float) -> None:
     """The entries that it covered may have been truncated and overwritten (docs/faults.md, row 15)."""
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, other, _) = started()
     cluster.run(1.0)
     raft = leader.running.raft
     cluster.update(leader.id, b"data")
     cluster.run(0.0)
     assert raft.synced_index < leader.log.last_index
-    other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
-    heartbeat = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, leader.term + 1, 1, 1, 0)
-    cluster.inject(leader.id, 1, heartbeat, identity=b"by hand")
-    # The follower syncs in its own turn before it replies.
+    heartbeat = append(leader.term + 1, 1, 1, 0, leader=other.id)
+    cluster.inject(leader.id, 1, heartbeat, identity=b"new leader")
+    # A follower syncs inline before it replies.
     cluster.run(0.0)
     assert leader.role == "follower"
     synced = raft.synced_index
     assert synced == leader.log.last_index
-    cluster.run(sync_s)
-    with pytest.raises(InvariantError, match="synced"):
+    cluster.run(sync_duration)
+    with pytest.raises(InvariantError, match="cannot sync"):
         raft.log_synced(synced)
 
 
-def test_leader_steps_down_when_sync_hangs(sync_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Heartbeats alone must not keep it in office (docs/faults.md, row 46)."""
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+def test_leader_steps_down_when_sync_hangs(sync_duration: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Heartbeats alone must not keep it leader (docs/faults.md, row 46)."""
+    cluster, (leader, *_) = started()
     cluster.run(1.0)
     term = leader.term
     sync_in_background(monkeypatch, 3600.0)
@@ -149,20 +132,17 @@ class TestFileLog:
         log.close()
 
 
-def test_ignores_sync_completed_in_step_down_iteration(sync_s: float) -> None:
-    """The host may report what has arrived in any order."""
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+def test_ignores_sync_completed_in_step_down_iteration(sync_duration: float) -> None:
+    """The host may report the events of one iteration in any order."""
+    cluster, (leader, other, _) = started()
     cluster.run(1.0)
     engine = leader.running
     cluster.update(leader.id, b"data")
     cluster.run(0.0)
     sync = engine.writer.running_sync
     assert sync is not None
-    other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
-    heartbeat = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, leader.term + 1, 1, 1, 0)
-    engine.receive([b"by hand", b"\1", *heartbeat], cluster.now, cluster.wall)
+    heartbeat = append(leader.term + 1, 1, 1, 0, leader=other.id)
+    engine.receive([b"new leader", b"\1", *heartbeat], cluster.now, cluster.wall)
     assert leader.role == "follower"
     before = engine.raft.synced_index
     sync.run()

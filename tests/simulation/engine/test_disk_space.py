@@ -1,4 +1,4 @@
-"""Peers with nearly full disks, in virtual time: who leads, and what clients are told."""
+"""Nearly full disks: leadership transfer and rejection of updates."""
 
 from __future__ import annotations
 
@@ -6,20 +6,13 @@ from collections.abc import Iterable
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster
+from support.virtual_cluster import Peer, VirtualCluster, settled
 from zmqraft.protocol import Protocols
 
 
-def started(size: int) -> tuple[VirtualCluster, Peer]:
-    cluster = VirtualCluster(size, 1)
-    cluster.start()
-    cluster.commit(b"before")
-    return cluster, cluster.leader()
-
-
-def set_room(peers: Iterable[Peer], *, is_there: bool) -> None:
+def set_free_space(peers: Iterable[Peer], *, available: bool) -> None:
     for peer in peers:
-        peer.log.shortage = lambda: None if is_there else "1 KiB is free"  # type: ignore[method-assign]
+        peer.log.shortage = lambda: None if available else "1 KiB is free"  # type: ignore[method-assign]
 
 
 def refusal(cluster: VirtualCluster, request_id: bytes) -> str | None:
@@ -43,8 +36,8 @@ def refused(cluster: VirtualCluster) -> str:
 
 
 def test_leader_low_on_space_transfers_leadership() -> None:
-    cluster, leader = started(3)
-    set_room([leader], is_there=False)
+    cluster, (leader, *_) = settled()
+    set_free_space([leader], available=False)
     cluster.run_until(lambda: leader.role == "follower")
     for number in range(30):
         cluster.commit(b"%d" % number)
@@ -57,36 +50,35 @@ def test_leader_low_on_space_transfers_leadership() -> None:
 
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_full_cluster_rejects_updates_until_space_is_freed(size: int, caplog: pytest.LogCaptureFixture) -> None:
-    cluster, _ = started(size)
-    set_room(cluster.peers.values(), is_there=False)
+    cluster, _ = settled(size)
+    set_free_space(cluster.peers.values(), available=False)
     assert "1 KiB is free" in refused(cluster)
     term, last = cluster.leader().term, cluster.leader().log.last_index
     for _ in range(30):
         assert "1 KiB is free" in refused(cluster)
-    # Nobody hands over to a peer that has no room either.
+    # Leadership is not transferred to a peer that is also low on space.
     assert (cluster.leader().term, cluster.leader().log.last_index) == (term, last)
-    set_room(cluster.peers.values(), is_there=True)
+    set_free_space(cluster.peers.values(), available=True)
     cluster.run(2.0)
     cluster.commit(b"after")
     for peer_id in cluster.ids:
-        said = [
+        logged = [
             text for text in caplog.messages if text.startswith((f"{peer_id}: the disk is", f"{peer_id}: the disk has"))
         ]
-        assert said == [
+        assert logged == [
             f"{peer_id}: the disk is nearly full, so this peer rejects updates: 1 KiB is free",
             f"{peer_id}: the disk has free space again",
         ]
 
 
 def test_updates_require_majority_with_free_space() -> None:
-    cluster, leader = started(3)
-    one, other = (peer for peer in cluster.peers.values() if peer is not leader)
-    set_room([one], is_there=False)
+    cluster, (leader, one, other) = settled()
+    set_free_space([one], available=False)
     cluster.run(2.0)
-    cluster.commit(b"two have room")
-    set_room([other], is_there=False)
+    cluster.commit(b"two have space")
+    set_free_space([other], available=False)
     assert f"nearly full are those of {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
-    set_room([one], is_there=True)
+    set_free_space([one], available=True)
     cluster.run(2.0)
-    cluster.commit(b"two have room again")
+    cluster.commit(b"two have space again")
     assert cluster.leader() is leader

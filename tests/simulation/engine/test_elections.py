@@ -1,4 +1,4 @@
-"""Elections of whole engines in virtual time (sections 5.2 and 5.4.1 of the paper, 4.2.3 and 6.2 of the thesis)."""
+"""Elections with complete engines (Raft paper, §5.2 and §5.4.1; thesis, §4.2.3 and §6.2)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 
-from support.virtual_cluster import SECRET, VirtualCluster
+from support.virtual_cluster import SECRET, VirtualCluster, append, started
 from zmqraft.constants import REQUEST_VOTE
 from zmqraft.core.messages import AppendReply, SendAppend
 from zmqraft.errors import InvariantError
@@ -40,12 +40,10 @@ def test_failover_takes_one_election_timeout(size: int) -> None:
     """Neither the pre-vote nor pending updates may cost another election timeout."""
     durations = []
     for seed in range(25):
-        cluster = VirtualCluster(size, seed)
-        cluster.start()
-        leader = cluster.leader()
+        cluster, (leader, *_) = started(size, seed=seed)
         cluster.run(1.0 + 0.007 * seed)
         for number in range(3):
-            cluster.update(leader.id, b"under way %d" % number)
+            cluster.update(leader.id, b"in flight %d" % number)
             cluster.run(0.0007)
         cluster.crash(leader.id)
         before = cluster.now
@@ -55,10 +53,7 @@ def test_failover_takes_one_election_timeout(size: int) -> None:
 
 
 def test_persists_vote_before_reply() -> None:
-    """No reply may leave before the vote is on disk, not even the reply to a repeated request.
-
-    See docs/faults.md, row W1.
-    """
+    """No reply may be sent before the vote is durable, not even for a duplicate (docs/faults.md, row W1)."""
     cluster = VirtualCluster(3)
     cluster.start("1")
     peer = cluster.peers["1"]
@@ -89,20 +84,17 @@ def test_no_vote_reply_after_failed_write() -> None:
 
 
 def test_candidate_retries_rejected_vote_request() -> None:
-    """A voter refuses while it hears another leader.
-
-    The candidate asks again, because that leader may be gone by then.
-    """
-    # With this seed, the election timeout is long, so the repeated request wins and not another election.
+    """A voter rejects requests while it has a leader. The candidate retries, in case that leader has failed."""
+    # With this seed the election timeout is long, so the retry wins and not a new election.
     cluster = VirtualCluster(2, seed=4, election_timeout_max=900)
     cluster.start("1")
     cluster.peers["2"].set_log(1, 1)
     cluster.run(0.0)
-    # Peer 1 hears a leader of term 1 while peer 2 stands in term 2. So peer 1 first refuses, and later grants its vote.
+    # Peer 1 has a leader in term 1 while peer 2 campaigns in term 2, so it rejects first and grants its vote later.
     cluster.start("2")
     raft = cluster.peers["2"].running.raft
-    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "2", 1, 0, 0, 0)
-    cluster.request("1", b"\1", append)
+    request = append(1, 0, 0, 0)
+    cluster.request("1", b"\1", request)
     raft.become_candidate(cluster.now, "test")
     term = raft.current_term
     cluster.peers["2"].wake()
@@ -112,30 +104,27 @@ def test_candidate_retries_rejected_vote_request() -> None:
     assert cluster.peers["2"].term == term
 
 
-def hold_up(cluster: VirtualCluster, *ids: str, seconds: float) -> None:
+def stall(cluster: VirtualCluster, *ids: str, seconds: float) -> None:
     for peer_id in ids:
         cluster.peers[peer_id].paused_until = cluster.now + seconds
 
 
 def test_cluster_wide_stall_keeps_leader() -> None:
-    """Time in which a peer did not run is no silence of the others."""
+    """Time during which a peer was stalled does not count towards its timeouts."""
     cluster = VirtualCluster(3)
     cluster.start()
     leader, term = cluster.leader(), cluster.leader().term
     for seconds in (0.4, 3.0):
-        # At different times after the last heartbeat.
+        # Vary the offset from the last heartbeat.
         for step in range(10):
-            hold_up(cluster, *cluster.ids, seconds=seconds)
+            stall(cluster, *cluster.ids, seconds=seconds)
             cluster.run(seconds + 1.0 + step / 150)
             assert (cluster.leaders, leader.term) == ([leader], term), (seconds, step)
 
 
 def test_stalled_follower_drains_inbox_before_campaigning(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its thread finds no message and then has to wait for the interpreter, while messages of the leader arrive."""
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
-    follower = next(peer for peer in cluster.peers.values() if peer is not leader)
+    """The thread finds an empty inbox, then waits for the GIL while heartbeats arrive."""
+    cluster, (_, follower, _) = started()
 
     def receive(deadline: float) -> bool:
         monkeypatch.undo()
@@ -149,19 +138,17 @@ def test_stalled_follower_drains_inbox_before_campaigning(monkeypatch: pytest.Mo
 
 
 def test_detects_leader_loss_despite_repeated_stalls() -> None:
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, *_) = started()
     leader.stop()
     others = [peer for peer in cluster.peers.values() if peer is not leader]
     for _ in range(40):
-        hold_up(cluster, *(peer.id for peer in others), seconds=0.1)
+        stall(cluster, *(peer.id for peer in others), seconds=0.1)
         cluster.run(0.12)
     assert [peer for peer in others if peer.role == "leader"]
 
 
 def test_quorum_check_coincides_with_heartbeats() -> None:
-    """Checking for a majority takes no extra turns: an idle leader wakes up only for its heartbeats."""
+    """Checking for a majority needs no extra iterations: an idle leader wakes up only for heartbeats."""
     cluster = VirtualCluster(3)
     cluster.start()
     raft = cluster.leader().running.raft
@@ -228,10 +215,7 @@ def test_forged_vote_request_cannot_exhaust_terms(term: int) -> None:
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("high", ["1", "12", "23"])
 def test_converges_on_very_high_term(high: str, seed: int) -> None:
-    """Peers in very high terms and peers in low ones must find a common term again.
-
-    Otherwise they would ignore each other's messages forever.
-    """
+    """Peers in very high and in low terms must converge, or they would ignore each other forever."""
     cluster = VirtualCluster(3, seed)
     for peer_id in high:
         cluster.peers[peer_id].put_log([], 2**52)
@@ -242,32 +226,27 @@ def test_converges_on_very_high_term(high: str, seed: int) -> None:
 
 
 def test_leader_steps_down_for_very_high_term() -> None:
-    cluster = VirtualCluster(3)
-    cluster.start()
+    cluster, _ = started()
     cluster.commit(b"before")
-    away = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
-    cluster.crash(away)
-    cluster.peers[away].persistence.update_vote(2**52, None)
-    cluster.start(away)
+    other_id = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
+    cluster.crash(other_id)
+    cluster.peers[other_id].persistence.update_vote(2**52, None)
+    cluster.start(other_id)
     cluster.commit(b"after")
-    cluster.run_until(lambda: len(cluster.peers[away].applied) >= 4)
+    cluster.run_until(lambda: len(cluster.peers[other_id].applied) >= 4)
     assert cluster.leader().term > 2**52
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_converges_after_forged_terms(restarts: bool) -> None:
-    """Anybody who knows the secret can send appends with terms from 2^52 on.
-
-    The first peer gets one, the second three, and the third five.
-    """
-    cluster = VirtualCluster(3)
-    cluster.start()
+    """Any client with the secret can send appends with terms from 2^52 up. The peers receive 1, 3 and 5 of them."""
+    cluster, _ = started()
     cluster.commit(b"before")
     for peer_id, count in zip(cluster.ids, (1, 3, 5), strict=True):
         other = next(each for each in cluster.ids if each != peer_id)
         for step in range(count):
-            append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, 2**52 + step * 2**32, 0, 0, 0)
-            cluster.request(peer_id, encode_uint(step), append)
+            request = append(2**52 + step * 2**32, 0, 0, 0, leader=other)
+            cluster.request(peer_id, encode_uint(step), request)
     cluster.run(0.01)
     assert max(peer.term for peer in cluster.peers.values()) < 2**20
     if restarts:
@@ -280,19 +259,17 @@ def test_converges_after_forged_terms(restarts: bool) -> None:
 
 
 class TestReasons:
-    """Every peer can tell operators why there is a leader, or none."""
+    """Every peer reports the reason for each leader change."""
 
     def reasons(self, cluster: VirtualCluster, peer_id: str, count: int) -> list[tuple[str | None, str]]:
-        """Return the latest changes of the leader that a peer knows, with times in whole seconds."""
+        """Return the latest leader changes that a peer has recorded, with durations masked."""
         changes = [*cluster.peers[peer_id].running.counters.leaders][-count:]
         return [(leader_id, re.sub(r"for \d+ ms", "for some ms", reason)) for leader_id, _, _, reason in changes]
 
     def started(self) -> tuple[VirtualCluster, str, list[str]]:
-        cluster = VirtualCluster(3)
-        cluster.start()
+        cluster, (leader, *followers) = started()
         cluster.commit(b"before")
-        leader_id = cluster.leader().id
-        return cluster, leader_id, [peer_id for peer_id in cluster.ids if peer_id != leader_id]
+        return cluster, leader.id, [peer.id for peer in followers]
 
     def test_heartbeat_timeout(self) -> None:
         cluster, old, others = self.started()
@@ -318,11 +295,11 @@ class TestReasons:
         assert {self.reasons(cluster, peer_id, 1)[0] for peer_id in cluster.ids} == {(new, "test")}
 
     def test_unknown_after_restart(self) -> None:
-        cluster, leader_id, (away, _) = self.started()
-        cluster.crash(away)
-        cluster.start(away)
+        cluster, leader_id, (other_id, _) = self.started()
+        cluster.crash(other_id)
+        cluster.start(other_id)
         cluster.run(1.0)
-        assert self.reasons(cluster, away, 1) == [(leader_id, f"the reason is not known to {away}")]
+        assert self.reasons(cluster, other_id, 1) == [(leader_id, f"the reason is not known to {other_id}")]
 
     def test_sanitizes_remote_reason(self) -> None:
         cluster, _, (one, other) = self.started()
@@ -331,7 +308,7 @@ class TestReasons:
         cluster.partition()
         cluster.run(1.0)
         cluster.request(one, b"\0", Protocols.PRE_VOTE.encode_request(*vote))
-        cluster.request(one, b"\1", Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, term, 0, 0, 0))
+        cluster.request(one, b"\1", append(term, 0, 0, 0, leader=other))
         cluster.run(0.01)
         ((leader_id, reason),) = self.reasons(cluster, one, 1)
         assert leader_id == other

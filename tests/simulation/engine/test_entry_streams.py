@@ -1,4 +1,4 @@
-"""The server's side of docs/protocol.md, "RequestEntries": flow control and snapshot chunks."""
+"""The server side of RequestEntries (docs/protocol.md): flow control and snapshot chunks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.virtual_cluster import SECRET, WALL_START, VirtualCluster, settings_of
+from support.virtual_cluster import SECRET, WALL_START, settings_of, started
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.protocol.entries_flow import EntriesFlow, encode_position
 from zmqraft.server.engine.clients import entry_streams
@@ -88,7 +88,7 @@ def test_window_is_five_replies() -> None:
     for previous, last in ((9, 24), (12, 27)):
         assert server.request(previous) == [(MORE, last, 3)]
     assert server.request(15) == [(LAST, 30, 3)]
-    # The other acknowledgements get no reply. With the last one, the stream ends.
+    # The remaining acknowledgments get no reply, and the last one ends the stream.
     for previous in (18, 21, 24, 27):
         assert len(server.streams) == 1
         assert server.request(previous) == []
@@ -162,7 +162,7 @@ def test_leadership_loss_redirects_streams() -> None:
 
 
 @pytest.mark.parametrize(
-    ("unread", "goes_on"),
+    ("unread", "has_capacity"),
     [
         ({b"client": CLIENT_SIZE_MAX}, False),
         ({b"client": CLIENT_SIZE_MAX - 1}, True),
@@ -170,14 +170,16 @@ def test_leadership_loss_redirects_streams() -> None:
         ({b"another": TOTAL_SIZE_MAX}, False),
     ],
 )
-def test_unread_replies_pause_stream(unread: dict[bytes, int], goes_on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even a stream of a single reply waits, although it needs no acknowledgement."""
+def test_unread_replies_pause_stream(
+    unread: dict[bytes, int], has_capacity: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even a stream of a single reply waits, although it needs no acknowledgment."""
     monkeypatch.setattr(entry_streams, "ITERATION_SIZE_MAX", 2 * TOTAL_SIZE_MAX)
     server = Server([10] * 7)
     for identity, size in unread.items():
         server.unread.count(identity, size)
-    assert server.request(0) == ([(LAST, 7, 7)] if goes_on else [])
-    if goes_on:
+    assert server.request(0) == ([(LAST, 7, 7)] if has_capacity else [])
+    if has_capacity:
         return
     assert server.streams.next_deadline() == 0.01
     assert list(server.streams.resume(0.01)) == []
@@ -190,17 +192,17 @@ def test_unread_replies_pause_stream(unread: dict[bytes, int], goes_on: bool, mo
 
 
 def test_spreads_replies_over_iterations() -> None:
-    """Reading 48 MiB at once would hold up the heartbeats of a leader."""
+    """Reading 48 MiB at once would delay the leader's heartbeats."""
     size = 1024 * 1024
     server = Server([size])
     routes = [(b"%d" % number, b"\1") for number in range(12)]
-    turns = [sum(len(list(server.raw(0, None, None, route))) for route in routes)]
+    counts = [sum(len(list(server.raw(0, None, None, route))) for route in routes)]
     while len(server.streams):
         assert server.streams.next_deadline() == server.now
         assert list(server.streams.resume(server.now)) == []
         server.unread.taken()
-        turns.append(len(list(server.streams.resume(server.now))))
-    assert turns == [ITERATION_SIZE_MAX // size] * 6
+        counts.append(len(list(server.streams.resume(server.now))))
+    assert counts == [ITERATION_SIZE_MAX // size] * 6
 
 
 def test_active_streams_do_not_starve_paused_ones() -> None:
@@ -222,7 +224,7 @@ def test_active_streams_do_not_starve_paused_ones() -> None:
 
 
 class TestSnapshot:
-    """A request below the first index gets the snapshot first."""
+    """A stream that starts below the first index begins with the snapshot."""
 
     CHUNKS = (b"a" * 100, b"b" * 100, b"c" * 100, b"d" * 50)
 
@@ -272,12 +274,11 @@ def test_limits_streams_per_connection() -> None:
     server = Server([2_000] * 30, peer_msg_data_size=6_500)
     routes = [(b"greedy", number.to_bytes(2, "big")) for number in range(1000)]
     replies = [list(server.raw(0, None, None, route)) for route in routes]
-    assert [len(each) for each in replies] == [5] * STREAMS_PER_CONNECTION_MAX + [0] * (
-        1000 - STREAMS_PER_CONNECTION_MAX
-    )
+    ignored = len(routes) - STREAMS_PER_CONNECTION_MAX
+    assert [len(each) for each in replies] == [5] * STREAMS_PER_CONNECTION_MAX + [0] * ignored
     assert len(server.request(0)) == 5
 
-    # Every stream that ends makes room for another, whether it is stopped, read to its end, expired or refused.
+    # A stream frees its slot however it ends: canceled, completed, expired or redirected.
     for end in ("stop", "read", "expire", "refuse"):
         if end == "stop":
             assert list(server.raw(0, 0, None, routes[0])) == []
@@ -298,11 +299,9 @@ def test_limits_streams_per_connection() -> None:
     assert sum(len(each) > 0 for each in replies) == STREAMS_PER_CONNECTION_MAX
 
 
-@pytest.mark.parametrize(("is_zmqraft", "least_replies"), [(False, 30), (True, 8)])
-def test_streams_whole_log(is_zmqraft: bool, least_replies: int) -> None:
-    cluster = VirtualCluster(1)
-    cluster.start()
-    leader = cluster.leader()
+@pytest.mark.parametrize(("is_zmqraft", "replies_min"), [(False, 30), (True, 8)])
+def test_streams_whole_log(is_zmqraft: bool, replies_min: int) -> None:
+    cluster, (leader,) = started(1)
     ids = [cluster.update(leader.id, bytes(size)) for size in (1000, 50_000, 1) * 40]
     cluster.run_until(lambda: cluster.committed(ids[-1]))
     flow = EntriesFlow(0)
@@ -321,5 +320,5 @@ def test_streams_whole_log(is_zmqraft: bool, least_replies: int) -> None:
         if reply.acknowledgement is not None:
             cluster.request(leader.id, b"\5", encode_position(SECRET, reply.acknowledgement, is_zmqraft=is_zmqraft))
     assert received == leader.entries()
-    assert count >= least_replies
+    assert count >= replies_min
     assert len(cluster.client_replies[b"\5"]) == count

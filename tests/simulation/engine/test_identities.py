@@ -1,4 +1,4 @@
-"""Peers of two clusters that reach each other by mistake stay apart and report it. In virtual time."""
+"""Peers of two clusters that connect by mistake stay isolated and log a warning."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from support.virtual_cluster import SECRET, VirtualCluster, append, settled, started
 from zmqraft.constants import CAPABILITIES, PING
 from zmqraft.protocol import Protocols
 from zmqraft.server.engine.peers.identities import routing_id
@@ -14,10 +14,6 @@ from zmqraft.server.engine.peers.identities import routing_id
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-def data(peer: Peer) -> list[bytes]:
-    return [entry.data for entry in peer.applied if entry.is_state]
 
 
 def write_to(cluster: VirtualCluster, peer_id: str, value: bytes) -> None:
@@ -31,7 +27,7 @@ def test_peers_join_single_node_cluster() -> None:
     cluster.start()
     cluster.commit(b"first")
     cluster.run(10.0)
-    assert [(peer.members, data(peer)) for peer in cluster.alive] == [("1", [b"first"])] * 3
+    assert [(peer.members, peer.data) for peer in cluster.alive] == [("1", [b"first"])] * 3
 
 
 def test_isolates_member_with_data_of_other_cluster(caplog: pytest.LogCaptureFixture) -> None:
@@ -74,7 +70,7 @@ def test_joining_peer_persists_cluster_id() -> None:
 
 
 def test_learner_copies_from_one_cluster_only() -> None:
-    """The configuration of peer 4 lists peer 1, which leads its own cluster, and peers 2 and 3 of another one."""
+    """The configuration of peer 4 lists peer 1, which leads its own cluster, and peers 2 and 3 of another cluster."""
     cluster = VirtualCluster(3, is_bootstrapped=False)
     four = cluster.add("4", "123")
     cluster.peers["1"].configured = ["1"]
@@ -85,22 +81,19 @@ def test_learner_copies_from_one_cluster_only() -> None:
         for number in range(3):
             write_to(cluster, leader.id, b"%d of %s" % (number, leader.id.encode()))
     cluster.start("4")
-    cluster.run_until(lambda: len(data(four)) == 3)
-    source = next(peer for peer in cluster.leaders if data(peer) == data(four))
+    cluster.run_until(lambda: len(four.data) == 3)
+    source = next(peer for peer in cluster.leaders if peer.data == four.data)
     other = next(peer for peer in cluster.leaders if peer is not source)
     write_to(cluster, other.id, b"more")
     source_ids = "1" if source.id == "1" else "23"
     cluster.crash(*source_ids)
     cluster.run(30.0)
-    assert [value[-1:] for value in data(four)] == [source.id.encode()] * 3
+    assert [value[-1:] for value in four.data] == [source.id.encode()] * 3
 
 
 def test_zmq_raft_data_matches_any_cluster(caplog: pytest.LogCaptureFixture) -> None:
-    """When a cluster moves from zmq-raft peer by peer, each may start with a different configuration."""
-    cluster = VirtualCluster(3, is_bootstrapped=False)
-    cluster.start()
-    cluster.commit(b"first")
-    cluster.run(1.0)
+    """In a rolling migration from zmq-raft, each peer may start with a different configuration."""
+    cluster, _ = settled(is_bootstrapped=False)
     cluster.crash("1", "2", "3")
     for peer_id in "12":
         cluster.peers[peer_id].persistence.cluster_id = cluster.peers[peer_id].persistence.admission = None
@@ -112,17 +105,12 @@ def test_zmq_raft_data_matches_any_cluster(caplog: pytest.LogCaptureFixture) -> 
 
 def test_rejects_same_leader_id_from_other_cluster() -> None:
     """Two clusters use the same ids and the same secret, and one has a wrong url in its configuration."""
-    cluster = VirtualCluster(3, is_bootstrapped=False)
-    cluster.start()
-    leader = cluster.leader()
-    cluster.commit(b"first")
-    cluster.run(0.5)
-    follower = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, follower, _) = settled(is_bootstrapped=False)
     before = follower.entries()
-    who = Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, leader.id, b"another run")
-    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, leader.id, leader.term, 1, leader.term, 1)
+    capabilities = Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, leader.id, b"another run")
+    request = append(leader.term, 1, leader.term, 1, leader=leader.id)
     vote = Protocols.PRE_VOTE.encode_request(b"?", SECRET, leader.id, 50, 99, 50, False, b"another run")
-    for frames in (who, append, vote, append):
+    for frames in (capabilities, request, vote, request):
         cluster.request(follower.id, b"\7", frames, routing_id(bytes(8), follower.id, "ab" * 8))
     cluster.run(0.01)
     assert follower.running.dropped["wrong cluster"] == 4
@@ -133,9 +121,8 @@ def test_rejects_same_leader_id_from_other_cluster() -> None:
 
 
 def test_leader_ignores_pings_from_former_member() -> None:
-    """After ``zmqraft data recover``, a response would lift the old members into the survivor's term."""
-    cluster = VirtualCluster(1)
-    cluster.start()
+    """After ``zmqraft data recover``, a response would raise the old members to the survivor's term."""
+    cluster, _ = started(1)
     cluster.commit(b"first")
     ping = Protocols.PING.encode_request(PING, SECRET, "2", 0, 1)
     cluster.request("1", b"\7", ping, routing_id(bytes(8), "1", ""))

@@ -1,7 +1,4 @@
-"""Leaders send snapshots to followers that need compacted entries (section 7 of the paper). In virtual time.
-
-See docs/faults.md, "Snapshots".
-"""
+"""Snapshot transfer to followers that need compacted entries (Raft paper, §7; docs/faults.md, "Snapshots")."""
 
 from __future__ import annotations
 
@@ -9,11 +6,11 @@ import math
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, url_of
 from zmqraft import constants
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import InvariantError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, new_request_id
+from zmqraft.protocol import Protocols, encode_json
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 from zmqraft.storage import MemorySnapshot
 
@@ -36,10 +33,7 @@ def compact_all(cluster: VirtualCluster, *peers: Peer, index: int) -> None:
 
 
 def fallen_behind(cluster: VirtualCluster, count: int = 20) -> tuple[Peer, Peer, Peer]:
-    """Stop one of three peers, and compact the logs of the others beyond its last entry.
-
-    It is the last in the result.
-    """
+    """Stop one of three peers, and compact the others beyond its last entry. Return it last."""
     cluster.start()
     advance(cluster, 3)
     leader, other, behind = peers_of(cluster)
@@ -60,6 +54,11 @@ def check_same(cluster: VirtualCluster) -> None:
 def chunks_to(cluster: VirtualCluster, peer_id: str) -> list[list[bytes]]:
     types = (constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT)
     return [frames for _, target, frames in cluster.sent if target == peer_id and frames[1] in types]
+
+
+def context_only_chunk(context: bytes) -> list[bytes]:
+    values = ("2", 1, 9, 1, 0, len(context), context, len(context))
+    return Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, *values)
 
 
 def with_small_chunks(**settings: object) -> VirtualCluster:
@@ -85,7 +84,7 @@ def test_lagging_follower_installs_snapshot() -> None:
 
 def test_zmq_raft_follower_gets_snapshot_without_context() -> None:
     cluster = with_small_chunks()
-    cluster.foreign = {"1", "2", "3"}
+    cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)
     check_same(cluster)
@@ -93,14 +92,14 @@ def test_zmq_raft_follower_gets_snapshot_without_context() -> None:
     assert {frames[1] for frames in chunks} == {constants.INSTALL_SNAPSHOT}
     data = b"".join(frames[9] for frames in chunks)
     assert data == leader.log.snapshot.read(0, leader.log.snapshot.size) == behind.log.snapshot.read(0, 1 << 30)
-    # The snapshot had no request ids. So the peer refuses older requests, which could be repeated ones.
+    # The snapshot had no request ids, so the peer rejects older requests as possible duplicates.
     assert behind.log.requests_forgotten_until >= cluster.wall - 60
 
 
 def test_peer_added_again_before_transfer_starts() -> None:
     """The leader removes the peer and adds it again while it waits for the peer's Capabilities. Found by seed 294."""
     cluster = VirtualCluster(3)
-    cluster.foreign = {"1", "2", "3"}
+    cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
     cluster.start(behind.id)
     cluster.run_until(lambda: leader.running._outbound.peers[behind.id].snapshot_at < math.inf)
@@ -116,18 +115,18 @@ def test_peer_added_again_before_transfer_starts() -> None:
 
 @pytest.mark.parametrize("seconds", [0.3, 5.0])
 def test_transfer_completes_after_lost_replies(seconds: float) -> None:
-    """Even if the replies are lost for so long that the leader starts over. Found by seed 8091."""
+    """Also if replies are lost for so long that the leader restarts the transfer. Found by seed 8091."""
     timeouts = {"election_timeout_min": 10_000, "election_timeout_max": 20_000}
     cluster = with_small_chunks(**timeouts)
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)
-    calls = leader.running._outbound
+    outbound = leader.running._outbound
 
-    def has_come_in_part() -> bool:
-        receiver = calls.peers[behind.id]
+    def is_partly_sent() -> bool:
+        receiver = outbound.peers[behind.id]
         return receiver.snapshot is not None and receiver.snapshot._acknowledged > 64 and len(receiver.outstanding) == 2
 
-    cluster.run_until(has_come_in_part)
+    cluster.run_until(is_partly_sent)
     cluster.cut = {(behind.id, leader.id)}
     cluster.run(seconds)
     cluster.heal()
@@ -151,7 +150,7 @@ def test_duplicate_chunk_is_idempotent() -> None:
     cluster.start(behind.id)
     check_same(cluster)
     assert len(seen) > 10
-    # Repeat the last chunk long after the installation.
+    # Retransmit the last chunk long after the installation.
     cluster.request(behind.id, b"\7\7\7", seen[-1][1:])
     cluster.run(0.1)
     check_same(cluster)
@@ -169,10 +168,9 @@ def test_new_leader_restarts_transfer() -> None:
     cluster.run_until(lambda: len(chunks_to(cluster, behind.id)) > before)
 
     def request(frames: list[bytes]) -> list[object]:
-        own = frames[1] == constants.EXTENDED_INSTALL_SNAPSHOT
-        return list(
-            (Protocols.EXTENDED_INSTALL_SNAPSHOT if own else Protocols.INSTALL_SNAPSHOT).decode_request(frames[1:])
-        )
+        is_extended = frames[1] == constants.EXTENDED_INSTALL_SNAPSHOT
+        protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
+        return list(protocol.decode_request(frames[1:]))
 
     first = request(chunks_to(cluster, behind.id)[before])
     assert first[2:4] == [other.id, other.term]
@@ -180,13 +178,13 @@ def test_new_leader_restarts_transfer() -> None:
     cluster.start(leader.id)
     advance(cluster, 3)
     check_same(cluster)
-    # Our peers discard the chunks of another leader by themselves. So the leader always states the right total size.
+    # A zmqraft follower discards another leader's chunks by itself, so the leader never fakes the size.
     sizes = {(frames[1], request(frames)[7]) for frames in chunks_to(cluster, behind.id)[before:]}
     assert len(sizes) == len({message_type for message_type, _ in sizes})
 
 
 def test_ignores_stale_snapshot() -> None:
-    """If it is not above the commit index, the peer ignores it and answers that it is done (docs/faults.md, row W4)."""
+    """A snapshot at or below the commit index is acknowledged but not installed (docs/faults.md, row W4)."""
     cluster = VirtualCluster(3)
     cluster.start()
     advance(cluster, 10)
@@ -199,11 +197,11 @@ def test_ignores_stale_snapshot() -> None:
     cluster.run(0.01)
     (reply,) = cluster.client_replies[b"\7"]
     assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (leader.term, None)
-    # Our leaders are told that the peer needs no more of it.
-    own = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
+    # A zmqraft leader gets the end offset, which ends the transfer.
+    extended = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
         constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, leader.id, *numbers, b"x" * 50, 0
     )
-    cluster.request(one.id, b"\10", own)
+    cluster.request(one.id, b"\10", extended)
     cluster.run(0.01)
     (reply,) = cluster.client_replies[b"\10"]
     assert Protocols.INSTALL_SNAPSHOT.decode_response(reply) == (leader.term, 100)
@@ -231,7 +229,7 @@ def test_snapshot_replaces_conflicting_log(term: int) -> None:
 
 
 def test_snapshot_carries_configuration() -> None:
-    """Without the configuration, a peer that missed a change would stand for election with its old quorum.
+    """Without the configuration, a peer that missed a change would campaign with its old quorum.
 
     See docs/faults.md, rows 25 and W6.
     """
@@ -257,14 +255,14 @@ def test_snapshot_carries_configuration() -> None:
     assert behind.members == "12345"
     assert "leader" not in (behind.role, other.role)
     cluster.heal()
-    cluster.commit(b"goes on")
+    cluster.commit(b"after")
     check_same(cluster)
 
 
 def test_campaigns_only_with_confirmed_configuration() -> None:
-    """The snapshots of zmq-raft's leaders have no configuration (docs/faults.md, row W6)."""
+    """Snapshots from zmq-raft leaders have no configuration (docs/faults.md, row W6)."""
     cluster = VirtualCluster(3)
-    cluster.foreign = {"1", "2", "3"}
+    cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
     cluster.start(behind.id)
     cluster.run_until(lambda: behind.log.snapshot.index > 0)
@@ -277,7 +275,7 @@ def test_campaigns_only_with_confirmed_configuration() -> None:
     cluster.start(leader.id, other.id)
     cluster.run_until(lambda: behind.running.raft.is_configuration_known)
     cluster.crash(leader.id)
-    cluster.commit(b"goes on")
+    cluster.commit(b"after")
     cluster.start(leader.id)
     check_same(cluster)
 
@@ -285,7 +283,7 @@ def test_campaigns_only_with_confirmed_configuration() -> None:
 def test_outdated_configuration_stays_unconfirmed() -> None:
     cluster = VirtualCluster(3)
     cluster.add("4", "123")
-    cluster.foreign = {"1", "2", "3", "4"}
+    cluster.zmq_raft_ids = {"1", "2", "3", "4"}
     cluster.start()
     advance(cluster, 3)
     leader = cluster.leader()
@@ -323,7 +321,7 @@ def test_joint_configuration_stays_unconfirmed() -> None:
 
 
 def test_snapshot_carries_request_ids() -> None:
-    """A leader that has an update only in its snapshot must still recognize a repetition (docs/faults.md, row 42)."""
+    """A leader that has an update only in its snapshot must still detect a retry (docs/faults.md, row 42)."""
     cluster = VirtualCluster(3)
     cluster.start()
     leader, other, behind = peers_of(cluster)
@@ -381,10 +379,7 @@ def test_drops_invalid_chunk(numbers: tuple[int, int, int, int, int]) -> None:
 def test_drops_malformed_context(context: bytes) -> None:
     cluster = VirtualCluster(2)
     cluster.start("1")
-    request = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
-        constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
-    )
-    cluster.request("1", b"\7", request)
+    cluster.request("1", b"\7", context_only_chunk(context))
     cluster.run(0.01)
     assert b"\7" not in cluster.client_replies
     assert cluster.peers["1"].running.dropped["malformed message"] == 1
@@ -414,28 +409,21 @@ def test_snapshot_that_excludes_peer_makes_it_learner() -> None:
     cluster.start("1")
     one = cluster.peers["1"]
     peers = [["2", url_of("2")], ["3", url_of("3")]]
-    context = b"CONF" + (lambda data: len(data).to_bytes(4, "little") + data + bytes(-len(data) % 4))(
-        encode_json({"index": 5, "peers": peers})
-    )
-    request = Protocols.EXTENDED_INSTALL_SNAPSHOT.encode_request(
-        constants.EXTENDED_INSTALL_SNAPSHOT, SECRET, "2", 1, 9, 1, 0, len(context), context, len(context)
-    )
-    cluster.request("1", b"\7", request)
+    data = encode_json({"index": 5, "peers": peers})
+    context = b"CONF" + len(data).to_bytes(4, "little") + data + bytes(-len(data) % 4)
+    cluster.request("1", b"\7", context_only_chunk(context))
     cluster.run(0.01)
     assert (one.role, one.members) == ("client", "23")
-    entries = [LogEntry(10, 1, EntryType.STATE, new_request_id(cluster.wall), b"x")]
-    frames = EntryBatch.from_entries(entries).frames()
-    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "2", 1, 9, 1, 10)
-    cluster.request("1", b"\10", [*append, *frames])
+    cluster.request("1", b"\10", append(1, 9, 1, 10, entry(10, 1)))
     cluster.run(0.01)
     assert one.running.last_applied == 10
 
 
 class TestOutgoing:
-    """The leader's side, with replies that peers of zmq-raft have really given."""
+    """The leader side, with replies that were observed from zmq-raft peers."""
 
     def offsets(self, replies: list[int | None], *, is_extended: bool = False) -> list[tuple[int, int, bytes]]:
-        """Return offset, size and data of each chunk, until the peer has everything or there are no more replies."""
+        """Return offset, size and data of each chunk, until the transfer completes or the replies run out."""
         outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, b"0123456789"), is_extended=is_extended)
         protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
         sent = []
@@ -457,15 +445,15 @@ class TestOutgoing:
         assert [chunk[0] for chunk in self.offsets([10], is_extended=True)] == [0]
 
     def test_resets_partial_transfer_of_other_leader(self) -> None:
-        """A peer of zmq-raft may have 8 bytes from another leader, and keeps saying so when it gets offset 0.
+        """A zmq-raft peer with 8 bytes from another leader keeps replying with offset 8 to a chunk at offset 0.
 
         See docs/faults.md, row W5.
         """
         sent = self.offsets([8, None, None, None, None])
         assert sent == [(0, 10, b"0123"), (0, 11, b"0"), (0, 10, b"0123"), (4, 10, b"4567"), (8, 10, b"89")]
 
-    def own(self, count: int) -> OutgoingSnapshot:
-        """Return a snapshot of five chunks for one of our peers, with ``count`` of them in flight."""
+    def transfer(self, count: int) -> OutgoingSnapshot:
+        """Return a snapshot of five chunks for a zmqraft follower, with ``count`` of them in flight."""
         outgoing = OutgoingSnapshot(MemorySnapshot(9, 1, bytes(20)), is_extended=True)
         for _ in range(count):
             outgoing.next_chunk(4, SECRET, "2", 1)
@@ -475,7 +463,7 @@ class TestOutgoing:
         return int(Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))[6])
 
     def test_pipelines_two_chunks(self) -> None:
-        outgoing = self.own(2)
+        outgoing = self.transfer(2)
         assert not outgoing.acknowledge(1, 4)
         assert self.next_offset(outgoing) == 8
         assert not outgoing.acknowledge(2, 12)
@@ -483,18 +471,18 @@ class TestOutgoing:
         assert self.next_offset(outgoing) == 12
 
     def test_lost_chunk_invalidates_later_chunks(self) -> None:
-        """The reply to the second chunk says that the peer has nothing of the first."""
-        outgoing = self.own(2)
+        """The reply to the second chunk shows that the first was lost."""
+        outgoing = self.transfer(2)
         assert not outgoing.acknowledge(2, 0)
         assert self.next_offset(outgoing) == 0
-        outgoing = self.own(3)
+        outgoing = self.transfer(3)
         assert not outgoing.acknowledge(1, 4)
         assert not outgoing.acknowledge(1, 4)
         assert not outgoing.is_in_flight
         assert self.next_offset(outgoing) == 4
 
     def test_resumes_at_acknowledged_offset_after_loss(self) -> None:
-        outgoing = self.own(3)
+        outgoing = self.transfer(3)
         outgoing.acknowledge(1, None)
         outgoing.lost()
         assert self.next_offset(outgoing) == 4
@@ -502,17 +490,17 @@ class TestOutgoing:
     def test_excess_acknowledgement_violates_invariant(self) -> None:
         for count in (0, 3):
             with pytest.raises(InvariantError, match="only 2 were outstanding"):
-                self.own(2).acknowledge(count, 8)
+                self.transfer(2).acknowledge(count, 8)
 
     def test_reply_may_acknowledge_later_chunk(self) -> None:
-        outgoing = self.own(2)
+        outgoing = self.transfer(2)
         assert not outgoing.acknowledge(1, 8)
         assert outgoing.is_in_flight
         assert self.next_offset(outgoing) == 8
 
     def test_skips_chunks_that_arrived_despite_timeout(self) -> None:
         """Only the replies were lost, so the peer has more than the leader has in flight."""
-        outgoing = self.own(3)
+        outgoing = self.transfer(3)
         outgoing.lost()
         assert self.next_offset(outgoing) == 0
         assert not outgoing.acknowledge(1, 12)
@@ -520,8 +508,8 @@ class TestOutgoing:
         assert self.next_offset(outgoing) == 12
 
     def test_resets_follower_with_unsent_data(self) -> None:
-        """The peer has 12 bytes, but this leader has sent only 8, so the others come from somewhere else."""
-        outgoing = self.own(2)
+        """The peer has 12 bytes, but this leader has sent only 8, so the rest belongs to another transfer."""
+        outgoing = self.transfer(2)
         assert not outgoing.acknowledge(1, 12)
         request = Protocols.EXTENDED_INSTALL_SNAPSHOT.decode_request(outgoing.next_chunk(4, SECRET, "2", 1))
         assert request[6:9] == (0, 21, bytes(1))

@@ -1,35 +1,27 @@
-"""Leadership transfer in virtual time (section 3.10 of the thesis)."""
+"""Leadership transfer (Raft thesis, §3.10)."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster
-from zmqraft.constants import ABSENT, TRANSFER_NOTICE
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
+from zmqraft.constants import TRANSFER_NOTICE
 from zmqraft.protocol import Protocols, new_request_id
 
 
-def known(cluster: VirtualCluster) -> Peer:
-    """Wait until the leader knows which peers run zmqraft, and return it."""
-    leader = cluster.leader()
-    rest = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
-    cluster.run_until(lambda: all(leader.running._outbound.is_zmqraft(peer_id) for peer_id in rest))
-    return leader
-
-
-def started(size: int = 3, seed: int = 1) -> tuple[VirtualCluster, Peer]:
-    cluster = VirtualCluster(size, seed)
-    cluster.start()
-    return cluster, known(cluster)
+def ready(size: int = 3, seed: int = 1) -> tuple[VirtualCluster, list[Peer]]:
+    """Like `started`, but also wait for the Capabilities exchange, which a transfer requires."""
+    cluster, peers = started(size, seed=seed)
+    cluster.run_until(lambda: peers[0].running._outbound.all_zmqraft)
+    return cluster, peers
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(5))
 def test_target_wins_immediately(size: int, seed: int) -> None:
-    """The target leads long before an election timeout, and in the next term."""
-    cluster, leader = started(size, seed)
+    """The target wins the next term long before an election timeout."""
+    cluster, (leader, target, *_) = ready(size, seed)
     cluster.commit(b"before")
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
     term, before = leader.term, cluster.now
     cluster.transfer(target.id)
     cluster.run_until(lambda: target.role == "leader")
@@ -41,8 +33,7 @@ def test_target_wins_immediately(size: int, seed: int) -> None:
 
 
 def test_default_target_is_most_up_to_date() -> None:
-    cluster, leader = started()
-    one, other = (peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, one, other) = ready()
     cluster.cut = {(leader.id, one.id), (one.id, leader.id)}
     cluster.commit(b"only two have it")
     cluster.transfer(None)
@@ -50,8 +41,7 @@ def test_default_target_is_most_up_to_date() -> None:
 
 
 def test_target_catches_up_first() -> None:
-    cluster, leader = started()
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, target, *_) = ready()
     cluster.cut = {(leader.id, target.id), (target.id, leader.id)}
     for number in range(20):
         cluster.commit(b"%d" % number)
@@ -65,9 +55,8 @@ def test_target_catches_up_first() -> None:
 
 
 def test_pending_updates_commit_or_redirect() -> None:
-    """Each client is told either that its update is applied or who leads now. None is told that there is no leader."""
-    cluster, leader = started()
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
+    """Each update is acknowledged or redirected to the new leader. No client sees a leaderless cluster."""
+    cluster, (leader, target, *_) = ready()
     before = [cluster.update(leader.id, b"before %d" % number) for number in range(10)]
     cluster.transfer(target.id)
     during = []
@@ -90,11 +79,10 @@ def test_pending_updates_commit_or_redirect() -> None:
 
 
 def test_rejects_overwritten_update() -> None:
-    """The client waits for an index at which there is another entry now."""
-    cluster, leader = started()
-    one, other = (peer for peer in cluster.peers.values() if peer is not leader)
+    """The client waits for an index that now holds a different entry."""
+    cluster, (leader, one, other) = ready()
     cluster.cut = {(a.id, b.id) for a in (leader, one, other) for b in (leader, one, other) if leader in (a, b)}
-    request_id = cluster.update(leader.id, b"nobody has it")
+    request_id = cluster.update(leader.id, b"unreplicated")
     cluster.run(0.01)
     leader.running.transfer.begin(None, cluster.now, "test", force=True)
     cluster.run(0.02)
@@ -109,8 +97,7 @@ def test_rejects_overwritten_update() -> None:
 
 
 def test_unreachable_target_aborts_transfer() -> None:
-    cluster, leader = started()
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, target, *_) = ready()
     cluster.crash(target.id)
     cluster.run(0.5)
     term = leader.term
@@ -123,17 +110,14 @@ def test_unreachable_target_aborts_transfer() -> None:
 
 
 def test_forced_transfer_steps_down_without_zmqraft_peer() -> None:
-    cluster = VirtualCluster(3)
-    cluster.foreign = {"1", "2", "3"}
-    cluster.start()
-    leader = cluster.leader()
-    cluster.transfer(None, must=True)
+    cluster, (leader, *_) = started(zmq_raft=True)
+    cluster.transfer(None, force=True)
     cluster.run_until(lambda: leader.role != "leader")
-    cluster.commit(b"somebody leads")
+    cluster.commit(b"after")
 
 
 def test_target_must_be_other_member() -> None:
-    cluster, leader = started()
+    cluster, (leader, *_) = ready()
     for target_id in (leader.id, "4"):
         with pytest.raises(ValueError, match="leadership can be transferred to one of"):
             leader.running.transfer.begin(target_id, cluster.now, "test", force=False)
@@ -141,16 +125,14 @@ def test_target_must_be_other_member() -> None:
 
 
 def test_follower_ignores_transfer_request() -> None:
-    cluster, leader = started()
-    follower = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (_, follower, *_) = ready()
     follower.running.transfer.begin(None, cluster.now, "test", force=True)
     assert not follower.running.transfer.in_progress
 
 
 @pytest.mark.parametrize("what", ["leader", "term", "target"])
 def test_ignores_invalid_transfer_notice(what: str) -> None:
-    cluster, leader = started()
-    follower, other = (peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, follower, other) = ready()
     notice = {
         "leader": (other.id, leader.term, follower.id),
         "term": (leader.id, leader.term - 1, follower.id),
@@ -164,20 +146,19 @@ def test_ignores_invalid_transfer_notice(what: str) -> None:
 
 
 def test_lost_notice_falls_back_to_election() -> None:
-    cluster, leader = started()
+    cluster, (leader, *_) = ready()
     cluster.cut = {(leader.id, peer_id) for peer_id in cluster.ids}
     leader.running.transfer.begin(None, cluster.now, "test", force=True)
     leader.wake()
     cluster.run(0.01)
     cluster.heal()
     assert leader.role == "follower"
-    cluster.commit(b"somebody leads")
+    cluster.commit(b"after")
 
 
 def test_held_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.server.engine.clients.requests._HELD_COUNT_MAX", 5)
-    cluster, leader = started()
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, target, *_) = ready()
     cluster.crash(target.id)
     cluster.transfer(target.id)
     cluster.run(0.01)
@@ -188,8 +169,7 @@ def test_held_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_holds_streams_and_membership_changes() -> None:
-    cluster, leader = started()
-    target = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster, (leader, target, *_) = ready()
     cluster.transfer(target.id)
     cluster.run(0.001)
     change = cluster.request_change(leader.id, [leader.id, target.id], new_request_id(cluster.wall))
@@ -197,4 +177,3 @@ def test_holds_streams_and_membership_changes() -> None:
     cluster.run(0.2)
     assert cluster.change_result(change) == (0, target.id)
     assert Protocols.REQUEST_ENTRIES.decode_response(cluster.client_replies[b"\5"][-1])[:2] == (0, target.id)
-    assert cluster.change_result(change) != (1, ABSENT)

@@ -1,21 +1,12 @@
-"""Learners in unusual situations: after `zmqraft data recover`, during a leadership transfer, with bad reports."""
+"""Learner edge cases: after ``zmqraft data recover``, during a leadership transfer, and with malformed reports."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, url_of
+from support.virtual_cluster import Peer, VirtualCluster, settled, url_of
 from zmqraft.constants import APPEND_ENTRIES
 from zmqraft.protocol import EntryType, LogEntry, decode_uint, encode_json, new_request_id
-
-
-def running(size: int) -> tuple[VirtualCluster, list[Peer]]:
-    """Return a cluster and its peers, the leader first."""
-    cluster = VirtualCluster(size, is_bootstrapped=False)
-    cluster.start()
-    cluster.commit(b"first")
-    cluster.run(1.0)
-    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer.role != "leader")
 
 
 def replace_disk(peer: Peer) -> None:
@@ -28,7 +19,7 @@ def replace_disk(peer: Peer) -> None:
 @pytest.mark.parametrize(("lost", "compacts"), [(0, False), (2, False), (5, True), (9, False)])
 def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> None:
     """The learner has copied entries that the survivor lacks. The survivor then appends five others."""
-    cluster, (leader, learner, survivor, *others) = running(5)
+    cluster, (leader, learner, survivor, *others) = settled(5, is_bootstrapped=False)
     cluster.crash(survivor.id)
     for _ in range(lost):
         cluster.commit(b"lost")
@@ -53,7 +44,7 @@ def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> N
 
 
 def test_recovering_member_does_not_block_transfer() -> None:
-    cluster, (leader, down, *_, wiped) = running(5)
+    cluster, (leader, down, *_, wiped) = settled(5, is_bootstrapped=False)
     cluster.crash(down.id)
     replace_disk(wiped)
     cluster.transfer(None)
@@ -76,7 +67,7 @@ def test_drops_report_with_lone_surrogate(valid: bytes, invalid: bytes) -> None:
 
 def test_writes_do_not_starve_membership_change() -> None:
     """With keys, only the leader accepts the new peer before the change. It keeps copying, but is not admitted."""
-    cluster, (leader, *followers) = running(3)
+    cluster, (leader, *followers) = settled(3, is_bootstrapped=False)
     cluster.cut = {("4", peer.id) for peer in followers}
     cluster.add("4", "123").start()
     request_id = cluster.request_change(leader.id, "1234")
@@ -87,8 +78,8 @@ def test_writes_do_not_starve_membership_change() -> None:
 
 
 def test_change_waits_for_member_that_never_responded() -> None:
-    """It may have no data, and could then never be admitted for lack of a leader."""
-    cluster, (leader, _) = running(2)
+    """If the member has no data, a quorum that depends on it would never elect the leader needed to admit it."""
+    cluster, (leader, _) = settled(2, is_bootstrapped=False)
     new = cluster.add("3", "12")
     cluster.change("123")
     request_id = cluster.request_change(leader.id, [leader.id, new.id])
@@ -99,7 +90,7 @@ def test_change_waits_for_member_that_never_responded() -> None:
 
 def test_message_ids_continue_when_member_is_added_again() -> None:
     """The connection may outlive the membership, and a late response would then acknowledge other entries."""
-    cluster, (leader, other, returning) = running(3)
+    cluster, (leader, other, returning) = settled(3, is_bootstrapped=False)
     cluster.change([leader.id, other.id])
     cluster.run(2.0)
     cluster.change("123")

@@ -1,7 +1,4 @@
-"""Membership changes by joint consensus, in virtual time (section 6 of the paper).
-
-See docs/faults.md, "Membership".
-"""
+"""Membership changes by joint consensus (Raft paper, §6; docs/faults.md, "Membership")."""
 
 from __future__ import annotations
 
@@ -10,14 +7,14 @@ from random import Random
 import pytest
 
 from support.invariants import Invariants
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, url_of
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
 from zmqraft.constants import ABSENT, EXTENDED_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
 
 
-def started(size: int = 3, new: str = "", **settings: object) -> VirtualCluster:
+def with_learners(size: int = 3, new: str = "", **settings: object) -> VirtualCluster:
     """Return a running cluster with a leader, and with ``new`` peers that run but are not members."""
     cluster = VirtualCluster(size, **settings)  # type: ignore[arg-type]
     members = list(cluster.ids)
@@ -54,14 +51,14 @@ def check_same(cluster: VirtualCluster, ids: str) -> None:
     ids=["add one", "add two", "remove one", "remove two", "replace all", "add two, remove two", "add two, remove one"],
 )
 def test_membership_change(new: str, ids: str) -> None:
-    cluster = started(3, new)
+    cluster = with_learners(3, new)
     before = cluster.commit(b"before")
     index = cluster.change(ids)
     assert index > before
     assert cluster.commit(b"after") > index
     check_same(cluster, ids)
     leader = cluster.leader()
-    assert [entry.data for entry in leader.applied if entry.is_state] == [b"before", b"after", b"the last"]
+    assert leader.data == [b"before", b"after", b"the last"]
     # The log has two configurations: the joint one, then the new one.
     assert next(entry.index for entry in leader.applied if entry.is_config) == index
     assert len([entry for entry in leader.applied if entry.is_config]) == 2
@@ -70,7 +67,7 @@ def test_membership_change(new: str, ids: str) -> None:
 
 
 def test_rejects_concurrent_change() -> None:
-    cluster = started(3, "4567")
+    cluster = with_learners(3, "4567")
     cluster.crash("4", "5", "6", "7")
     leader = cluster.leader()
     first = cluster.request_change(leader.id, "1234567")
@@ -85,8 +82,8 @@ def test_rejects_concurrent_change() -> None:
 
 
 def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> None:
-    """Nobody tells the old leader who leads now, so it asks. It tells no client that there is no leader."""
-    cluster = started(3)
+    """The removed leader queries the members for its successor, and redirects every client to it."""
+    cluster = with_learners(3)
     leader = cluster.leader()
     cluster.run(0.5)
     cluster.request_change(leader.id, [peer.id for peer in others(cluster, leader)])
@@ -106,7 +103,7 @@ def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> N
     replies = [cluster.result(request_id) for request_id in updates]
     assert (False, new.id) in replies
     assert not [reply for reply in replies if reply is not None and not reply[0] and reply != (False, new.id)]
-    # Later clients are told as well.
+    # Later clients are redirected too.
     request = Protocols.REQUEST_CONFIG.encode_request(b"^", SECRET)
     cluster.request(leader.id, b"\7", request)
     cluster.run(0.01)
@@ -115,11 +112,11 @@ def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> N
 
 
 def test_removed_peer_does_not_disrupt_leader() -> None:
-    """The removed peer still has the old list of members, so it keeps asking for votes (docs/faults.md, row 35)."""
-    cluster = started(4)
+    """The removed peer still has the old configuration, so it keeps requesting votes (docs/faults.md, row 35)."""
+    cluster = with_learners(4)
     cluster.leader()
-    gone = next(peer for peer in cluster.peers.values() if peer.role == "follower")
-    rest = "".join(peer.id for peer in others(cluster, gone))
+    removed = next(peer for peer in cluster.peers.values() if peer.role == "follower")
+    rest = "".join(peer.id for peer in others(cluster, removed))
     cluster.partition(rest)
     cluster.change(rest)
     cluster.run(5.0)
@@ -133,12 +130,12 @@ def test_removed_peer_does_not_disrupt_leader() -> None:
 
 
 def test_stops_waiting_for_unreachable_removed_peer() -> None:
-    cluster = started(3)
+    cluster = with_learners(3)
     leader = cluster.leader()
-    gone, rest = others(cluster, leader)
-    cluster.crash(gone.id)
+    removed, rest = others(cluster, leader)
+    cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
-    assert list(leader.running.raft.leaving) == [gone.id]
+    assert list(leader.running.raft.leaving) == [removed.id]
     cluster.run_until(lambda: not leader.running.raft.leaving, 10.0)
     assert set(leader.running.link_urls) == {rest.id}
 
@@ -148,23 +145,23 @@ def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatc
 
     Found by seed 7622.
     """
-    cluster = started(3)
+    cluster = with_learners(3)
     leader = cluster.leader()
-    gone, rest = others(cluster, leader)
-    cluster.crash(gone.id)
+    removed, rest = others(cluster, leader)
+    cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
-    cluster.run_until(lambda: leader.running._outbound.peers[gone.id].outstanding)
+    cluster.run_until(lambda: leader.running._outbound.peers[removed.id].outstanding)
     leader.running.raft._leaving_until = cluster.now
     monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
     cluster.request_change(leader.id, "123", new_request_id(cluster.wall))
     cluster.run(1.0)
-    assert gone.id in leader.members
-    cluster.start(gone.id)
+    assert removed.id in leader.members
+    cluster.start(removed.id)
     check_same(cluster, "123")
 
 
 def test_retried_change_is_idempotent() -> None:
-    cluster = started(3, "4")
+    cluster = with_learners(3, "4")
     leader = cluster.leader()
     request_id = cluster.request_change(leader.id, "1234")
     cluster.run_until(lambda: cluster.changed(request_id))
@@ -178,7 +175,7 @@ def test_retried_change_is_idempotent() -> None:
 
 
 def test_pending_change_sends_keepalives() -> None:
-    cluster = started(2, "34")
+    cluster = with_learners(2, "34")
     cluster.crash("3", "4")
     request_id = cluster.request_change(cluster.leader().id, "1234")
     cluster.run(0.25)
@@ -191,7 +188,7 @@ def test_pending_change_sends_keepalives() -> None:
 
 def test_batched_updates_keep_indexes_across_change() -> None:
     """The updates already have indexes, so the configuration is appended after them."""
-    cluster = started(3, "4")
+    cluster = with_learners(3, "4")
     leader = cluster.leader()
     for other in others(cluster, leader):
         cluster.cut |= {(leader.id, other.id), (other.id, leader.id)}
@@ -235,13 +232,13 @@ def test_batched_updates_keep_indexes_across_change() -> None:
     ids=str,
 )
 def test_rejects_invalid_configuration(value: object, error: tuple[str, str]) -> None:
-    cluster = started(3)
+    cluster = with_learners(3)
     leader = cluster.leader()
     request_id = new_request_id(cluster.wall)
     cluster.request(leader.id, request_id, Protocols.CONFIG_UPDATE.encode_request(b"&", SECRET, value))
     cluster.run(0.01)
     status, found = cluster.change_result(request_id) or (None, None)
-    assert (status, isinstance(found, dict)) == (2, True)
+    assert status == 2
     assert isinstance(found, dict)
     assert (found["name"], found["message"][: len(error[1])]) == error
     assert leader.members == "123"
@@ -249,14 +246,14 @@ def test_rejects_invalid_configuration(value: object, error: tuple[str, str]) ->
 
 
 def test_rejects_expired_request_id() -> None:
-    cluster = started(3, "4")
+    cluster = with_learners(3, "4")
     request_id = cluster.request_change(cluster.leader().id, "1234", new_request_id(cluster.wall - 9 * 3600))
     cluster.run(0.01)
     assert cluster.change_result(request_id) == (4, ABSENT)
 
 
 def test_follower_redirects_change() -> None:
-    cluster = started(3)
+    cluster = with_learners(3)
     leader = cluster.leader()
     request_id = cluster.request_change(others(cluster, leader)[0].id, "12")
     cluster.run(0.01)
@@ -267,7 +264,7 @@ class TestJoining:
     """A peer that is not a member reads the snapshot and the log as a client does (docs/protocol.md, "Joining")."""
 
     def test_tails_committed_entries(self) -> None:
-        cluster = started(3, "4")
+        cluster = with_learners(3, "4")
         for number in range(10):
             cluster.commit(b"%d" % number)
         four = cluster.peers["4"]
@@ -283,13 +280,13 @@ class TestJoining:
         cluster.run_until(lambda: four.role == "follower")
         assert four.running.catch_up_progress is None
 
-    @pytest.mark.parametrize("foreign", [False, True])
-    def test_installs_snapshot_first(self, foreign: bool) -> None:
-        """A new peer uses RequestEntries, which peers of zmq-raft also answer."""
+    @pytest.mark.parametrize("zmq_raft", [False, True])
+    def test_installs_snapshot_first(self, zmq_raft: bool) -> None:
+        """A new peer uses RequestEntries, which zmq-raft peers also serve."""
         cluster = VirtualCluster(3, peer_msg_data_size=64)
         cluster.add("4", "123")
-        if foreign:
-            cluster.foreign = {"1", "2", "3", "4"}
+        if zmq_raft:
+            cluster.zmq_raft_ids = {"1", "2", "3", "4"}
         cluster.start("1", "2", "3")
         last = max(cluster.commit(b"update %d" % number) for number in range(50))
         members = [cluster.peers[each] for each in "123"]
@@ -304,13 +301,13 @@ class TestJoining:
         assert four.applied == cluster.leader().applied
         assert four.log.snapshot.index == last - 10
         # The snapshots of zmq-raft contain no configuration.
-        assert (four.log.snapshot.context.peers is None) is foreign
+        assert (four.log.snapshot.context.peers is None) is zmq_raft
         cluster.change("1234")
         cluster.commit(b"after")
         check_same(cluster, "1234")
 
     def test_newer_snapshot_restarts_download(self) -> None:
-        """The new peer has half of a snapshot when its connection breaks. Meanwhile, the leader takes a newer one."""
+        """The new peer has half of a snapshot when its connection breaks. Meanwhile, the leader creates a newer one."""
         cluster = VirtualCluster(1, peer_msg_data_size=64)
         cluster.add("4", "1")
         cluster.start("1")
@@ -329,7 +326,7 @@ class TestJoining:
         assert four.applied == one.applied
 
     def test_resumes_after_interruptions(self) -> None:
-        """A new peer continues after the leader is lost, after its connections break, and after its own crash."""
+        """A new peer resumes after the leader is lost, after its connections break, and after its own crash."""
         cluster = VirtualCluster(3, peer_msg_data_size=64)
         cluster.add("4", "123")
         cluster.start("1", "2", "3")
@@ -340,8 +337,8 @@ class TestJoining:
         leader = cluster.leader()
         cluster.cut = {(leader.id, "4"), ("4", leader.id)}
         cluster.run(3.0)
-        had = four.log.last_index
-        assert had < last
+        previous = four.log.last_index
+        assert previous < last
         cluster.crash("4", leader.id)
         assert four.log.last_index >= 20
         cluster.heal()
@@ -352,7 +349,7 @@ class TestJoining:
         check_same(cluster, "1234")
 
     def test_discovers_peers_missing_from_peer_list(self) -> None:
-        cluster = started(3, "45")
+        cluster = with_learners(3, "45")
         cluster.change("12345")
         cluster.change("145")
         cluster.commit(b"new members")
@@ -363,27 +360,27 @@ class TestJoining:
         check_same(cluster, "1456")
 
     def test_overwrites_uncommitted_entries_of_former_member(self) -> None:
-        """A leader is cut off with new entries. It is removed before it comes back as a client."""
-        cluster = started(4)
-        gone = cluster.leader()
-        rest = "".join(peer.id for peer in others(cluster, gone))
+        """A leader with uncommitted entries is partitioned and removed, then restarts as a learner."""
+        cluster = with_learners(4)
+        removed = cluster.leader()
+        rest = "".join(peer.id for peer in others(cluster, removed))
         cluster.partition()
         for _ in range(3):
-            cluster.update(gone.id, b"x")
-        cluster.run_until(lambda: gone.log.last_index == 4)
-        had = gone.entries()
-        cluster.crash(gone.id)
+            cluster.update(removed.id, b"x")
+        cluster.run_until(lambda: removed.log.last_index == 4)
+        previous = removed.entries()
+        cluster.crash(removed.id)
         cluster.heal()
         cluster.change(rest)
         for number in range(5):
             cluster.commit(b"%d" % number)
-        gone.configured = list(rest)
-        gone.persistence.update_peers([(each, url_of(each)) for each in rest], None, None)
-        cluster.start(gone.id)
-        assert gone.role == "client"
-        cluster.run_until(lambda: gone.applied == cluster.leader().applied)
-        assert gone.entries()[0] == had[0]
-        assert gone.entries()[1] != had[1]
+        removed.configured = list(rest)
+        removed.persistence.update_peers([(each, url_of(each)) for each in rest], None, None)
+        cluster.start(removed.id)
+        assert removed.role == "client"
+        cluster.run_until(lambda: removed.applied == cluster.leader().applied)
+        assert removed.entries()[0] == previous[0]
+        assert removed.entries()[1] != previous[1]
 
     def test_ignores_entries_after_gap(self) -> None:
         cluster = VirtualCluster(3)
@@ -413,61 +410,61 @@ class TestUnknownSenders:
 
         Return the cluster, the peer that was cut off, peer 4, and the others.
         """
-        cluster = started(3, "4")
+        cluster = with_learners(3, "4")
         leader = cluster.leader()
-        lonely = others(cluster, leader)[0]
-        keep = [leader.id, next(peer.id for peer in others(cluster, leader) if peer.id not in (lonely.id, "4"))]
-        cluster.partition([*keep, "4"], [lonely.id])
-        cluster.change(sorted([leader.id, lonely.id, "4"]))
+        isolated = others(cluster, leader)[0]
+        keep = [leader.id, next(peer.id for peer in others(cluster, leader) if peer.id not in (isolated.id, "4"))]
+        cluster.partition([*keep, "4"], [isolated.id])
+        cluster.change(sorted([leader.id, isolated.id, "4"]))
         cluster.run(1.0)
-        return cluster, lonely, cluster.peers["4"], [cluster.peers[each] for each in keep]
+        return cluster, isolated, cluster.peers["4"], [cluster.peers[each] for each in keep]
 
     def test_elects_new_member_despite_outdated_candidate(self) -> None:
-        """A peer that has missed the change asks the old members for votes.
+        """A peer that missed the change always campaigns first, and requests votes only from the old members.
 
-        It does not need the vote of the new member, which needs its vote. Found by seed 14999.
+        The new member needs that peer's vote to win. Found by seed 14999.
         """
-        cluster = started(3, "45")
+        cluster = with_learners(3, "45")
         leader = cluster.leader()
-        lonely = others(cluster, leader)[0]
-        cluster.partition([lonely.id], [each for each in cluster.ids if each != lonely.id])
-        cluster.change([lonely.id, "4", "5"])
+        isolated = others(cluster, leader)[0]
+        cluster.partition([isolated.id], [each for each in cluster.ids if each != isolated.id])
+        cluster.change([isolated.id, "4", "5"])
         cluster.run(1.0)
         cluster.crash(leader.id, cluster.leader().id)
         new = next(cluster.peers[peer_id] for peer_id in "45" if cluster.peers[peer_id].engine is not None)
         cluster.heal()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
-                Raft, "_draw_timeout", lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == lonely.id else 0.3)
+                Raft, "_draw_timeout", lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == isolated.id else 0.3)
             )
             cluster.run_until(lambda: new.role == "leader", 6.0)
-        cluster.run_until(lambda: lonely.members == f"{lonely.id}45")
+        cluster.run_until(lambda: isolated.members == f"{isolated.id}45")
 
     def test_unknown_sender_needs_peer_routing_id(self) -> None:
         """See docs/protocol.md, "Elections and commits", 1."""
-        cluster, lonely, four, rest = self.cut_off()
+        cluster, isolated, four, rest = self.cut_off()
         cluster.crash("4", *(peer.id for peer in rest))
         last = four.log.last_index
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "4", 50, last, four.log.last_term)
-        cluster.request(lonely.id, b"\7", vote)
-        append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "4", 50, 0, 0, 0)
-        cluster.request(lonely.id, b"\10", append)
+        cluster.request(isolated.id, b"\7", vote)
+        request = append(50, 0, 0, 0, leader="4")
+        cluster.request(isolated.id, b"\10", request)
         cluster.run(0.01)
         assert cluster.client_replies.keys().isdisjoint([b"\7", b"\10"])
-        cluster.request(lonely.id, b"\7", vote, connection_to(lonely))
+        cluster.request(isolated.id, b"\7", vote, connection_to(isolated))
         cluster.run(0.01)
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (50, True)
 
     def test_ignores_unknown_sender_while_leader_is_active(self) -> None:
-        cluster = started(3)
+        cluster = with_learners(3)
         leader = cluster.leader()
         follower, _ = others(cluster, leader)
         cluster.commit(b"x")
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "9", 50, 99, 50)
         cluster.request(follower.id, b"\7", vote, connection_to(follower))
-        append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, 0, 0, 0)
-        cluster.request(follower.id, b"\10", append, connection_to(follower))
+        request = append(50, 0, 0, 0, leader="9")
+        cluster.request(follower.id, b"\10", request, connection_to(follower))
         cluster.run(0.5)
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (1, False)
@@ -483,8 +480,8 @@ class TestUnknownSenders:
         cluster.start("1")
         entry = LogEntry(2, 50, EntryType.STATE, new_request_id(), b"x").to_bytes()
         for prev in ((2, 7), (1, 1)):
-            append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "9", 50, *prev, 3, [entry])
-            cluster.request("1", b"\7", append, connection_to(one))
+            request = append(50, *prev, 3, entry, leader="9")
+            cluster.request("1", b"\7", request, connection_to(one))
             cluster.run(0.01)
         assert b"\7" not in cluster.client_replies
         assert (one.failure, one.terms(), one.term) == (None, [1, 1, 1], 1)
@@ -522,7 +519,7 @@ def test_change_during_snapshot_transfer(ids: str) -> None:
 
 def test_snapshot_uses_configuration_at_its_index() -> None:
     """A later configuration may still be truncated (docs/faults.md, row 26)."""
-    cluster = started(3)
+    cluster = with_learners(3)
     leader = cluster.leader()
     index = cluster.commit(b"before")
     rest = [peer.id for peer in others(cluster, leader)]
@@ -540,7 +537,7 @@ def test_snapshot_uses_configuration_at_its_index() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_leader_with_uncommitted_removal_campaigns(seed: int) -> None:
-    """The other peer needs its vote, but its log is shorter (thesis 4.2.2)."""
+    """The other peer needs its vote, but has a shorter log (Raft thesis, §4.2.2)."""
     cluster = VirtualCluster(2, seed)
     cluster.start()
     cluster.commit(b"before")
@@ -564,70 +561,70 @@ def test_leader_with_uncommitted_removal_campaigns(seed: int) -> None:
 
 
 def test_peer_with_committed_removal_does_not_campaign() -> None:
-    """After a restart, it no longer knows that the entry is committed. The other peers tell it."""
-    cluster = started(3)
-    gone = others(cluster, cluster.leader())[0]
-    cluster.change([peer.id for peer in cluster.peers.values() if peer is not gone])
-    cluster.run_until(lambda: gone.role == "client")
-    cluster.crash(gone.id)
-    cluster.start(gone.id)
+    """A restart loses the commit index, which the removed peer must recover from the other peers."""
+    cluster = with_learners(3)
+    removed = others(cluster, cluster.leader())[0]
+    cluster.change([peer.id for peer in cluster.peers.values() if peer is not removed])
+    cluster.run_until(lambda: removed.role == "client")
+    cluster.crash(removed.id)
+    cluster.start(removed.id)
     leader = cluster.leader()
     term = leader.term
     cluster.run(10.0)
-    assert (gone.role, leader.role, leader.term) == ("client", "leader", term)
-    assert gone.term <= term
+    assert (removed.role, leader.role, leader.term) == ("client", "leader", term)
+    assert removed.term <= term
 
 
 class TestRejoining:
-    """A removed id comes back with an empty disk (docs/faults.md, row 36).
+    """A removed id rejoins with an empty disk (docs/faults.md, row 36).
 
-    It counts as a new peer once all other peers know of its removal. It must not start before that. A peer that is
-    behind would count its vote as that of the old member, and could win without entries that were committed since.
+    It counts as a new peer once all other peers have its removal in their logs, and must not start earlier. A lagging
+    peer would count its vote as the old member's, and could win without entries that were committed since.
     """
 
     @pytest.mark.parametrize("seed", range(20))
     def test_random_removals_and_partitions(self, seed: int) -> None:
-        """Remove and add peers again and again, with partitions at the same time."""
+        """Repeatedly remove and add peers under random partitions."""
         random = Random(seed)
         cluster = VirtualCluster(random.choice((3, 4, 5)), seed)
-        everybody = list(cluster.ids)
+        all_ids = list(cluster.ids)
         for peer in cluster.peers.values():
-            peer.configured = everybody
+            peer.configured = all_ids
         invariants = Invariants(cluster)
         cluster.on_event = invariants.check
         cluster.start()
         for _ in range(8):
             cluster.heal()
             cluster.commit(b"before")
-            gone = cluster.peers[random.choice(everybody)]
+            removed = cluster.peers[random.choice(all_ids)]
             if random.random() < 0.5:
-                cluster.crash(gone.id)
-            cluster.change([each for each in everybody if each != gone.id])
+                cluster.crash(removed.id)
+            cluster.change([each for each in all_ids if each != removed.id])
             cluster.run(random.choice((0.0, 0.01, 1.0, 5.0)))
-            if gone.engine is not None:
-                cluster.crash(gone.id)
+            if removed.engine is not None:
+                cluster.crash(removed.id)
             leader = cluster.leader()
-            members = [each for each in cluster.peers.values() if each is not gone]
+            members = [each for each in cluster.peers.values() if each is not removed]
             known = leader.running.raft.configurations.current_index
             cluster.run_until(lambda: all(each.log.last_index >= known for each in members))  # noqa: B023
-            gone.wipe()
-            invariants.forget(gone.id)
-            cluster.start(gone.id)
+            removed.wipe()
+            invariants.forget(removed.id)
+            cluster.start(removed.id)
             cluster.run(random.choice((0.0, 0.3, 1.0)))
-            cluster.request_change(cluster.leader().id, everybody)
+            cluster.request_change(cluster.leader().id, all_ids)
             for _ in range(4):
-                group = random.sample(everybody, random.randint(1, len(everybody) - 1))
-                cluster.partition(group, [each for each in everybody if each not in group])
+                group = random.sample(all_ids, random.randint(1, len(all_ids) - 1))
+                cluster.partition(group, [each for each in all_ids if each not in group])
                 for leader in cluster.leaders:
                     cluster.update(leader.id, b"update")
                 cluster.run(random.choice((0.01, 0.3, 1.0)))
             cluster.heal()
             # Until it is admitted, it counts as a failed peer, and a change may be waiting for it.
-            cluster.run_until(lambda: gone.running.raft.is_admitted)  # noqa: B023
+            cluster.run_until(lambda: removed.running.raft.is_admitted)  # noqa: B023
             cluster.run(1.0)
             cluster.run_until(lambda: not cluster.leader().running.raft.is_changing)
-            if cluster.leader().members != "".join(everybody):
-                cluster.change(everybody)
+            if cluster.leader().members != "".join(all_ids):
+                cluster.change(all_ids)
         cluster.heal()
-        check_same(cluster, "".join(everybody))
+        check_same(cluster, "".join(all_ids))
         invariants.check_end()

@@ -1,4 +1,4 @@
-"""Replication and commits of whole engines in virtual time (sections 5.3 and 5.4 of the paper)."""
+"""Replication and commitment with complete engines (Raft paper, §5.3 and §5.4)."""
 
 from __future__ import annotations
 
@@ -7,55 +7,15 @@ from itertools import count
 
 import pytest
 
-from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
+from support.virtual_cluster import SECRET, WALL_START, Follower, VirtualCluster, append, entry, settled, started
 from zmqraft.constants import CAPABILITIES, PACKED_APPEND, PACKED_APPEND_SIZE_MAX
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, encode_uint, new_request_id
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 
-def entry(index: int, term: int, data: bytes = b"x") -> bytes:
-    return LogEntry(index, term, EntryType.STATE, new_request_id(WALL_START), data).to_bytes()
-
-
 def config_entry(index: int, term: int, peers: object) -> bytes:
     return LogEntry(index, term, EntryType.CONFIG, new_request_id(WALL_START), encode_json(peers)).to_bytes()
-
-
-def append(term: int, prev_index: int, prev_term: int, commit: int, *entries: bytes, leader: str = "2") -> list[bytes]:
-    return Protocols.APPEND_ENTRIES.encode_request(
-        b"+", SECRET, leader, term, prev_index, prev_term, commit, list(entries)
-    )
-
-
-class Follower:
-    """Peer 1 of three. The test plays peer 2, the leader."""
-
-    def __init__(self, *terms: int, term: int | None = None) -> None:
-        self.cluster = VirtualCluster(3)
-        self.peer = self.cluster.peers["1"]
-        self.peer.set_log(*terms, term=term)
-        self.cluster.start("1")
-        self.cluster.run(0.0)
-        self.message_id = 0
-
-    def send(
-        self, frames: list[bytes], message_id: int | None = None, identity: bytes = b"leader"
-    ) -> tuple[object, ...] | None:
-        """Send a message, and return the decoded reply, or None if there is none."""
-        if message_id is None:
-            self.message_id += 1
-            message_id = self.message_id
-        key = encode_uint(message_id)
-        before = len(self.cluster.client_replies.get(key, []))
-        self.peer.deliver("", [identity, key, *frames])
-        self.cluster.run(0.001)
-        replies = self.cluster.client_replies.get(key, [])
-        return Protocols.APPEND_ENTRIES.decode_response(replies[-1]) if len(replies) > before else None
-
-    @property
-    def commit_index(self) -> int:
-        return self.peer.running.raft.commit_index
 
 
 def check_logs_are_equal(cluster: VirtualCluster) -> None:
@@ -75,10 +35,7 @@ def appends(cluster: VirtualCluster) -> list[list[int]]:
 
 def test_append_size_limit_for_zmq_raft() -> None:
     """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Between peers")."""
-    cluster = VirtualCluster(3)
-    cluster.foreign = set(cluster.ids)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, *_) = started(zmq_raft=True)
     cluster.commit(b"first")
     del cluster.sent[:]
     sizes = [1000] * 200 + [70_000, 70_000]
@@ -91,9 +48,7 @@ def test_append_size_limit_for_zmq_raft() -> None:
 
 
 def test_zmqraft_follower_gets_large_appends() -> None:
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, *_) = started()
     for _ in range(3):
         del cluster.sent[:]
         ids = [cluster.update(leader.id, bytes(1000)) for _ in range(5000)]
@@ -107,7 +62,7 @@ def test_append_size_adapts_to_bandwidth() -> None:
     peer, now = RemotePeer("2", 8192, count(1)), 0.0
     peer.append_size_max = 1 << 30
 
-    def answered_at(speed: float) -> int:
+    def size_at(speed: float) -> int:
         """Return the size of messages after the peer has handled some at this speed, in bytes/s."""
         nonlocal now
         for _ in range(20):
@@ -116,35 +71,30 @@ def test_append_size_adapts_to_bandwidth() -> None:
             peer.close_requests(1, now)
         return peer.append_size
 
-    assert answered_at(1e9) == 4 * 1024 * 1024
-    assert 0.14 / 4 <= answered_at(1e7) / 1e7 <= 0.14 / 2
-    assert answered_at(1e5) == 64 * 1024
+    assert size_at(1e9) == 4 * 1024 * 1024
+    assert 0.14 / 4 <= size_at(1e7) / 1e7 <= 0.14 / 2
+    assert size_at(1e5) == 64 * 1024
     peer.request([b"heartbeat"], None, 0.07, now)
     peer.close_requests(1, now)
     assert peer.append_size == 64 * 1024
 
 
 def test_packed_append_is_retried_unpacked() -> None:
-    """zmq-raft, which does not know packed entries, may have been started in the place of one of our peers."""
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
-    cluster.commit(b"first")
-    cluster.run(0.5)
-    other, third = (peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    """The follower may have been replaced by zmq-raft, which does not support packed entries."""
+    cluster, (leader, other, third) = settled()
     deliver, types = cluster.deliver, []
 
-    def noting(source: str, target: str, frames: list[bytes]) -> None:
+    def recording(source: str, target: str, frames: list[bytes]) -> None:
         types.append((target, frames[1]))
         deliver(source, target, frames)
 
-    cluster.deliver = noting  # type: ignore[method-assign]
-    cluster.partition([leader.id, third])
+    cluster.deliver = recording  # type: ignore[method-assign]
+    cluster.partition([leader.id, third.id])
     ids = [cluster.update(leader.id, b"%d" % number) for number in range(10)]
     cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in ids))
-    assert {(other, PACKED_APPEND), (third, PACKED_APPEND)} <= set(types)
-    cluster.foreign = {other}
-    cluster.link_lost(leader, other)
+    assert {(other.id, PACKED_APPEND), (third.id, PACKED_APPEND)} <= set(types)
+    cluster.zmq_raft_ids = {other.id}
+    cluster.link_lost(leader, other.id)
     cluster.heal()
     cluster.run(1.0)
     assert cluster.leader() is leader
@@ -152,10 +102,7 @@ def test_packed_append_is_retried_unpacked() -> None:
 
 
 def test_capabilities_requests_back_off() -> None:
-    cluster = VirtualCluster(2)
-    cluster.foreign = {"1", "2"}
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, _) = started(2, zmq_raft=True)
     cluster.run(300.0)
     questions = [frames for source, _, frames in cluster.sent if frames[1] == CAPABILITIES and source == leader.id]
     assert 10 < len(questions) < 20
@@ -163,38 +110,31 @@ def test_capabilities_requests_back_off() -> None:
 
 
 def test_capabilities_backoff_resets_for_added_member() -> None:
-    """The leader had asked zmq-raft under the same id less and less."""
-    cluster = VirtualCluster(3)
-    cluster.foreign = {"1", "2", "3"}
-    cluster.start()
-    leader = cluster.leader()
-    kept, replaced = (peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    """The backoff had grown while a zmq-raft peer used the same id."""
+    cluster, (leader, kept, replaced) = started(zmq_raft=True)
     cluster.run(200.0)
-    cluster.change([leader.id, kept])
-    cluster.foreign = set()
+    cluster.change([leader.id, kept.id])
+    cluster.zmq_raft_ids = set()
     cluster.change(cluster.ids)
     cluster.run(0.5)
     assert cluster.leader() is leader
-    assert leader.running._outbound.is_zmqraft(replaced)
+    assert leader.running._outbound.is_zmqraft(replaced.id)
 
 
 def test_silence_resets_capabilities() -> None:
     """zmq-raft may have been started under the same id."""
-    cluster = VirtualCluster(2, election_timeout_min=5000, election_timeout_max=6000)
-    cluster.start()
-    leader = cluster.leader()
-    other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+    cluster, (leader, other) = started(2, election_timeout_min=5000, election_timeout_max=6000)
     cluster.run(1.0)
-    assert leader.running._outbound.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running._outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
     cluster.partition()
     cluster.run(2.0)
-    assert leader.running._outbound.is_zmqraft(other)
+    assert leader.running._outbound.is_zmqraft(other.id)
     cluster.run(1.0)
     assert leader.role == "leader"
-    assert not leader.running._outbound.is_zmqraft(other)
+    assert not leader.running._outbound.is_zmqraft(other.id)
     cluster.heal()
     cluster.run(1.0)
-    assert leader.running._outbound.peers[other].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running._outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
 
 
 def test_probes_with_single_entries() -> None:
@@ -202,9 +142,7 @@ def test_probes_with_single_entries() -> None:
 
     See docs/protocol.md, "Between peers".
     """
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, *_) = started()
     others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
     cluster.partition([leader.id, others[0]])
     cluster.run(0.0)
@@ -228,7 +166,7 @@ class TestFollower:
         follower = Follower(1)
         first = append(1, 1, 1, 0, entry(2, 1, b"first"))
         assert follower.send(first, 7) == (1, True, None, None)
-        # As a new message, this would be refused, since there is no entry 9.
+        # As a new message this would be rejected, because there is no entry 9.
         assert follower.send(append(1, 9, 1, 0), 7) == (1, True, None, None)
         assert [each.data for each in follower.peer.entries()][-1] == b"first"
         # With another identity, it is a new message, but it changes nothing.
@@ -242,16 +180,13 @@ class TestFollower:
         now, wall = follower.cluster.now, follower.cluster.wall
         engine.receive([b"leader", b"\x09", *append(1, 1, 1, 0, entry(2, 1))], now, wall)
         engine.begin_iteration(now, wall)
-        with pytest.raises(InvariantError, match="on disk"):
+        with pytest.raises(InvariantError, match="synced"):
             engine.take_replies()
         assert follower.peer.log.crash().last_index == 1
         follower.peer.log = engine.log  # the same log, still not synced
 
     def test_configuration_applies_on_append_and_reverts_on_truncation(self) -> None:
-        """Two configurations at once also go with their entries, even after a restart.
-
-        See section 6, and docs/faults.md, rows 30 and W7.
-        """
+        """Truncation reverts two configurations at once, durably (Raft paper, §6; docs/faults.md, rows 30 and W7)."""
         follower = Follower(1)
         peers = [[peer_id, url] for peer_id, url in follower.peer.running.raft.configuration.urls.items()]
         four, five = (
@@ -271,10 +206,7 @@ class TestFollower:
         assert set(follower.peer.running.raft.configuration.urls) == set("123")
 
     def test_persists_initial_configuration(self) -> None:
-        """Only the log changes the members.
-
-        Otherwise, editing the file of one peer would give that peer another quorum.
-        """
+        """Only the log changes the membership. Otherwise, editing one peer's file would give it a different quorum."""
         follower = Follower(1)
         follower.cluster.crash("1")
         follower.cluster.ids.append("4")
@@ -309,7 +241,7 @@ class TestFollower:
             "previous term",
             "index 0",
             "entry term",
-            "terms go back",
+            "decreasing terms",
             "index",
             "term",
             "vote term",
@@ -344,14 +276,11 @@ class TestLeader:
     """The rules for leaders in figure 2, with replies that are late, repeated or reordered."""
 
     def test_ignores_success_from_older_term(self) -> None:
-        """A follower that got the append is in its term, so this reply does not acknowledge it.
+        """A follower that received the append is in its term, so this reply does not acknowledge it.
 
         Found by random membership changes, when a new link had the same identity and message id.
         """
-        cluster = VirtualCluster(3)
-        cluster.start()
-        leader = cluster.leader()
-        other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+        cluster, (leader, *_) = started()
         cluster.crash(leader.id)
         cluster.start(leader.id)
         cluster.run_until(lambda: leader.term > 1)
@@ -375,19 +304,16 @@ class TestLeader:
 
 
 class TestLinks:
-    """A link has one pending request, and repeats it with the same id (docs/protocol.md, "Between peers")."""
+    """An unacknowledged request is retransmitted with the same id (docs/protocol.md, "Between peers")."""
 
     def test_retransmits_same_message(self) -> None:
-        cluster = VirtualCluster(2)
-        cluster.start()
-        leader = cluster.leader()
-        other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
+        cluster, (leader, other) = started(2)
         cluster.run(0.5)
-        cluster.crash(other)
+        cluster.crash(other.id)
         del cluster.sent[:]
         cluster.update(leader.id, b"data")
         cluster.run(0.28)
-        messages = requests(cluster, leader.id, other)
+        messages = requests(cluster, leader.id, other.id)
         assert 2 <= len(messages) <= 5
         assert messages[-1] == messages[-2]
 
@@ -422,9 +348,7 @@ class TestLinks:
 
     def test_idle_heartbeat_interval(self) -> None:
         """Heartbeats prevent elections (section 5.2)."""
-        cluster = VirtualCluster(2, delay=0.0)
-        cluster.start()
-        cluster.leader()
+        cluster, _ = started(2, delay=0.0)
         cluster.run(1.0)
         before = len(cluster.sent)
         cluster.run(7.0)
@@ -451,11 +375,8 @@ def test_rolled_back_follower_gets_only_heartbeats(caplog: pytest.LogCaptureFixt
 
     See docs/faults.md, row 28.
     """
-    cluster = VirtualCluster(3)
-    cluster.start()
-    leader = cluster.leader()
+    cluster, (leader, wiped, other) = started()
     cluster.commit(b"before")
-    wiped, other = (peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(wiped.id)
     wiped.roll_back()
     cluster.start(wiped.id)
@@ -464,8 +385,8 @@ def test_rolled_back_follower_gets_only_heartbeats(caplog: pytest.LogCaptureFixt
     del cluster.sent[:]
     cluster.run(1.0)
     assert len([message for source, target, message in cluster.sent if target == wiped.id]) <= 2 * 1.0 / 0.07
-    said = [record.getMessage() for record in caplog.records if "that it had acknowledged" in record.getMessage()]
-    assert len(said) == 1
-    assert f"peer '{wiped.id}' has lost entries" in said[0]
+    logged = [record.getMessage() for record in caplog.records if "that it had acknowledged" in record.getMessage()]
+    assert len(logged) == 1
+    assert f"peer '{wiped.id}' has lost entries" in logged[0]
     assert (wiped.entries(), cluster.leader()) == ([], leader)
     assert leader.entries() == other.entries()

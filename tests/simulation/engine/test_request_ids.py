@@ -1,4 +1,4 @@
-"""No update is applied twice and no new one is refused, however wrong the peers' clocks are. In virtual time."""
+"""Deduplication under wrong clocks: no update is applied twice, and no new update is rejected."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import VirtualCluster
+from support.virtual_cluster import VirtualCluster, started
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT
 from zmqraft.protocol import new_request_id
 from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
@@ -14,20 +14,11 @@ from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
 
 HOUR = 3600.0
-REFUSED = (False, ABSENT)
+REJECTED = (False, ABSENT)
 
 
-@pytest.fixture
-def cluster() -> VirtualCluster:
-    cluster = VirtualCluster(3)
-    cluster.start()
-    cluster.leader()
-    cluster.run(0.1)
-    return cluster
-
-
-def repeat(cluster: VirtualCluster, request_id: bytes) -> object:
-    """Repeat an update to the leader. Return the index with which it is acknowledged."""
+def retry(cluster: VirtualCluster, request_id: bytes) -> object:
+    """Retry an update at the leader, and return the acknowledged index."""
     cluster.client_replies.pop(request_id, None)
     cluster.update(cluster.leader().id, b"data", request_id)
     cluster.run(0.5)
@@ -39,8 +30,8 @@ def check_applied_once(cluster: VirtualCluster, request_id: bytes) -> None:
         assert sum(entry.request_id == request_id for entry in peer.applied) == 1
 
 
-def go_on(cluster: VirtualCluster, seconds: float = 2.0) -> None:
-    """Let time pass, with an update every 0.1 s."""
+def run_with_load(cluster: VirtualCluster, seconds: float = 2.0) -> None:
+    """Run the cluster with one update every 0.1 s."""
     for _ in range(int(seconds * 10)):
         cluster.commit(b"x")
         cluster.run(0.1)
@@ -51,28 +42,28 @@ def go_on(cluster: VirtualCluster, seconds: float = 2.0) -> None:
 def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float) -> None:
     leader = cluster.leader()
     request_id = cluster.update(leader.id, b"data")
-    go_on(cluster)
+    run_with_load(cluster)
     leader.clock_step = step
-    go_on(cluster, duration)
-    assert repeat(cluster, request_id) == 2
+    run_with_load(cluster, duration)
+    assert retry(cluster, request_id) == 2
     leader.clock_step = 0.0
-    assert repeat(cluster, request_id) == 2
-    go_on(cluster, duration)
-    assert repeat(cluster, request_id) == 2
+    assert retry(cluster, request_id) == 2
+    run_with_load(cluster, duration)
+    assert retry(cluster, request_id) == 2
     check_applied_once(cluster, request_id)
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
 def test_deduplicates_with_wrong_clock_at_restart(cluster: VirtualCluster, step: float) -> None:
     request_id = cluster.update(cluster.leader().id, b"data")
-    go_on(cluster)
+    run_with_load(cluster)
     cluster.crash(*cluster.ids)
     cluster.wall_step = step
     cluster.start()
     cluster.leader()
     cluster.wall_step = 0.0
-    assert repeat(cluster, request_id) == 2
-    go_on(cluster)
+    assert retry(cluster, request_id) == 2
+    run_with_load(cluster)
     check_applied_once(cluster, request_id)
 
 
@@ -87,7 +78,7 @@ def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, st
     other.clock_step = 0.0
     cluster.transfer(other.id)
     cluster.run_until(lambda: other.role == "leader")
-    assert repeat(cluster, request_id) == 2
+    assert retry(cluster, request_id) == 2
     check_applied_once(cluster, request_id)
 
 
@@ -99,25 +90,25 @@ def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: flo
     behind.clock_step = step
     cluster.crash(behind.id)
     request_id = cluster.update(leader.id, b"data")
-    go_on(cluster)
+    run_with_load(cluster)
     leader.compact(leader.running.last_applied)
     cluster.start(behind.id)
     cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index)
-    go_on(cluster)
+    run_with_load(cluster)
     behind.clock_step = 0.0
     cluster.transfer(behind.id)
     cluster.run_until(lambda: behind.role == "leader")
-    assert repeat(cluster, request_id) == 2
-    go_on(cluster)
+    assert retry(cluster, request_id) == 2
+    run_with_load(cluster)
 
 
 def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster) -> None:
-    """If the answer to Capabilities takes too long, it sends the snapshot without the request ids, as to zmq-raft."""
+    """If the Capabilities response is late, the leader sends the snapshot without request ids, as for zmq-raft."""
     leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(behind.id)
     request_id = cluster.update(leader.id, b"data")
-    go_on(cluster)
+    run_with_load(cluster)
     leader.compact(leader.running.last_applied)
     del cluster.sent[:]
     cluster.start(behind.id)
@@ -133,7 +124,7 @@ def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster) -
 def test_learner_copies_request_ids(cluster: VirtualCluster, step: float) -> None:
     """The new peer reads the snapshot as a client does, so the leader's clock cannot help it."""
     request_id = cluster.update(cluster.leader().id, b"data")
-    go_on(cluster)
+    run_with_load(cluster)
     for peer in cluster.peers.values():
         peer.compact(peer.running.last_applied)
     new = cluster.add("4", "123")
@@ -143,18 +134,18 @@ def test_learner_copies_request_ids(cluster: VirtualCluster, step: float) -> Non
     cluster.change("1234")
     cluster.transfer(new.id)
     cluster.run_until(lambda: new.role == "leader")
-    assert repeat(cluster, request_id) == 2
-    go_on(cluster)
+    assert retry(cluster, request_id) == 2
+    run_with_load(cluster)
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
 def test_transient_clock_jump_has_no_effect(
     cluster: VirtualCluster, step: float, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The leader's clock is 9 hours off for 2.5 s. This once made the leader refuse every update for an hour."""
+    """The leader's clock is 9 hours off for 2.5 s. This once made it reject every update for an hour."""
     leader = cluster.leader()
     term = leader.term
-    go_on(cluster, 0.5)
+    run_with_load(cluster, 0.5)
     leader.clock_step = step
     request_ids = []
     for number in range(50):
@@ -169,7 +160,7 @@ def test_transient_clock_jump_has_no_effect(
 
 def test_lasting_clock_jump_transfers_leadership(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
     leader = cluster.leader()
-    go_on(cluster, 0.5)
+    run_with_load(cluster, 0.5)
     leader.clock_step = 9 * HOUR
     cluster.run(9.0)
     assert leader.role == "leader"
@@ -177,28 +168,26 @@ def test_lasting_clock_jump_transfers_leadership(cluster: VirtualCluster, caplog
     assert cluster.leader() is not leader
     assert f"{leader.id}: the system clock has jumped by +32400 s" in caplog.text
     assert f"{leader.id}: transferring leadership, because the clock of this peer may be wrong" in caplog.text
-    # It can lead with its wrong clock, since it takes the time from the log.
+    # It can still lead with a wrong clock, because the window also follows the log's timestamps.
     cluster.transfer(leader.id)
     cluster.run_until(lambda: leader.role == "leader")
-    go_on(cluster)
+    run_with_load(cluster)
     assert leader.role == "leader"
 
 
 def test_single_node_accepts_clock_jump() -> None:
-    cluster = VirtualCluster(1)
-    cluster.start()
-    cluster.leader()
+    cluster, _ = started(1)
     cluster.wall_step = 9 * HOUR
     request_id = cluster.update("1", b"data")
     cluster.run(0.1)
     assert cluster.committed(request_id) == 2
     cluster.run(15.0)
-    go_on(cluster, 0.5)
+    run_with_load(cluster, 0.5)
     assert cluster.leader().term == 1
 
 
 def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> None:
-    """Most new updates and all membership changes used to be refused in this case."""
+    """Most new updates and all membership changes used to be rejected in this case."""
     cluster = VirtualCluster(3)
     for peer in cluster.peers.values():
         peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)
@@ -210,13 +199,13 @@ def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> Non
         assert all(map(cluster.committed, request_ids))
     cluster.change("12")
     leader = cluster.leader()
-    # The ids of the last minute are always remembered.
+    # The ids of the last minute are never evicted.
     assert 500 < len(leader.log.request_index) < 700
     assert "request ids are retained for 6" in caplog.text
     assert caplog.text.count("requestIdCacheMax") == 1
     cluster.update(leader.id, b"data", first)
     cluster.run(0.1)
-    assert cluster.result(first) == REFUSED
+    assert cluster.result(first) == REJECTED
     assert "may be forgotten, so the update might be applied twice" in caplog.text
     # Updates of clients whose clocks are a little slow are accepted.
     assert cluster.committed(first) is None
@@ -232,11 +221,11 @@ def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> Non
 def test_logs_which_clock_is_wrong(
     cluster: VirtualCluster, caplog: pytest.LogCaptureFixture, age: float, reason: str
 ) -> None:
-    go_on(cluster, 0.5)
+    run_with_load(cluster, 0.5)
     for _ in range(3):
         request_id = cluster.update(cluster.leader().id, b"data", new_request_id(cluster.wall - age))
         cluster.run(0.1)
-        assert cluster.result(request_id) == REFUSED
+        assert cluster.result(request_id) == REJECTED
     (record,) = [record for record in caplog.records if "rejected an update" in record.getMessage()]
     assert record.levelno == logging.WARNING
     assert reason in record.getMessage()
@@ -244,10 +233,10 @@ def test_logs_which_clock_is_wrong(
 
 def test_writer_cannot_ratchet_window(cluster: VirtualCluster) -> None:
     first = cluster.update(cluster.leader().id, b"data")
-    accepted = [step for step in range(1, 80) if repeat(cluster, new_request_id(cluster.wall + 890 * step))]
-    go_on(cluster)
+    accepted = [step for step in range(1, 80) if retry(cluster, new_request_id(cluster.wall + 890 * step))]
+    run_with_load(cluster)
     assert accepted == [1]
-    assert repeat(cluster, first) == 2
+    assert retry(cluster, first) == 2
 
 
 def test_flood_of_future_ids_does_not_block_updates() -> None:
@@ -260,9 +249,9 @@ def test_flood_of_future_ids_does_not_block_updates() -> None:
     for request_id in flood:
         cluster.update(leader.id, b"data", request_id)
     cluster.run(0.5)
-    go_on(cluster)
-    assert repeat(cluster, flood[0]) == 2
-    # Neither does a peer that joins now.
+    run_with_load(cluster)
+    assert retry(cluster, flood[0]) == 2
+    # A snapshot for a joining peer does not move the lower bound into the future either.
     forgotten_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
     assert forgotten_until <= cluster.wall
     assert all(request_id in listed for request_id in flood)

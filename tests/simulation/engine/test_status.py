@@ -1,4 +1,4 @@
-"""What a peer tells operators, in virtual time."""
+"""The status that a peer reports to operators."""
 
 from __future__ import annotations
 
@@ -6,17 +6,6 @@ import pytest
 
 from support.virtual_cluster import VirtualCluster
 from zmqraft.server.engine.status import SECONDS, Histogram
-
-DELAY = 0.001
-
-
-@pytest.fixture
-def cluster() -> VirtualCluster:
-    cluster = VirtualCluster(3, delay=DELAY)
-    cluster.start()
-    cluster.leader()
-    cluster.run(0.1)
-    return cluster
 
 
 def status(cluster: VirtualCluster, peer_id: str) -> dict[str, object]:
@@ -35,16 +24,16 @@ def test_leader_reports_commit_and_follower_metrics(cluster: VirtualCluster) -> 
     for _ in range(3):
         cluster.commit(b"data")
     cluster.run(0.2)
-    told = cluster.peers[leader].running.status(cluster.now)
-    assert (told["state"], told["leaderId"], told["updatesPending"]) == ("Leader", leader, 0)
-    assert told["batchEntries"] == {"counts": [3, *[0] * 8], "sum": 3}
-    # The entries travel to a follower and back.
-    assert told["commitSeconds"]["sum"] == pytest.approx(3 * 2 * DELAY)
-    assert sum(told["commitSeconds"]["counts"]) == 3
-    assert len(told["commitSeconds"]["counts"]) == len(SECONDS) + 1
-    for follower in told["followers"].values():
-        assert follower["matchIndex"] == told["lastIndex"]
-        assert follower["roundTripSeconds"] == pytest.approx(2 * DELAY)
+    report = cluster.peers[leader].running.status(cluster.now)
+    assert (report["state"], report["leaderId"], report["updatesPending"]) == ("Leader", leader, 0)
+    assert report["batchEntries"] == {"counts": [3, *[0] * 8], "sum": 3}
+    # Each commit takes one round trip.
+    assert report["commitSeconds"]["sum"] == pytest.approx(3 * 2 * cluster.delay)
+    assert sum(report["commitSeconds"]["counts"]) == 3
+    assert len(report["commitSeconds"]["counts"]) == len(SECONDS) + 1
+    for follower in report["followers"].values():
+        assert follower["matchIndex"] == report["lastIndex"]
+        assert follower["roundTripSeconds"] == pytest.approx(2 * cluster.delay)
 
 
 def test_uncommitted_batches_are_not_measured(cluster: VirtualCluster) -> None:
@@ -65,16 +54,16 @@ def test_all_peers_count_leader_change(cluster: VirtualCluster) -> None:
     cluster.run(1.0)
     leader = cluster.leader().id
     for peer_id in cluster.ids:
-        told = status(cluster, peer_id)
-        assert (told["leaderId"], told["leaderChanges"]) == (leader, before[peer_id] + 1)  # type: ignore[operator]
-        assert told["contactSeconds"] < 0.1  # type: ignore[operator]
+        report = status(cluster, peer_id)
+        assert (report["leaderId"], report["leaderChanges"]) == (leader, before[peer_id] + 1)  # type: ignore[operator]
+        assert report["contactSeconds"] < 0.1  # type: ignore[operator]
 
 
 def test_reports_time_since_last_contact(cluster: VirtualCluster) -> None:
     follower = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
     cluster.partition()
     cluster.run(5.0)
-    told = status(cluster, follower)
-    assert told["leaderId"] is None
-    assert told["contactSeconds"] == pytest.approx(5.0, abs=0.1)
-    assert told["elections"] == 0  # nobody would vote for it
+    report = status(cluster, follower)
+    assert report["leaderId"] is None
+    assert report["contactSeconds"] == pytest.approx(5.0, abs=0.1)
+    assert report["elections"] == 0  # Its pre-votes fail.

@@ -1,4 +1,4 @@
-"""RequestUpdate on whole engines in virtual time (docs/protocol.md, "Updates")."""
+"""RequestUpdate with complete engines (docs/protocol.md, "Updates")."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, started
 from zmqraft.constants import ABSENT, UPDATES, UPDATES_MAX
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
@@ -15,16 +15,7 @@ from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
 
 HOUR = 3600.0
 ACCEPTED = (True, ABSENT)
-REFUSED_FOR_EVER = (False, ABSENT)
-
-
-@pytest.fixture
-def cluster() -> VirtualCluster:
-    cluster = VirtualCluster(3)
-    cluster.start()
-    cluster.leader()
-    cluster.run(0.1)
-    return cluster
+REJECTED = (False, ABSENT)
 
 
 def replies(cluster: VirtualCluster, request_id: bytes) -> list[tuple[object, ...]]:
@@ -58,7 +49,7 @@ def test_retry_returns_same_index_regardless_of_data(cluster: VirtualCluster) ->
 
 
 def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
-    """The leader dies after the commit, and the client repeats the update (docs/faults.md, row 42)."""
+    """The leader crashes after the commit, and the client retries the update (docs/faults.md, row 42)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
     cluster.crash(*cluster.ids)
@@ -70,16 +61,16 @@ def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
 
 
 def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster) -> None:
-    """The final reply goes to the connection that asked last (docs/faults.md, row W22)."""
+    """The final reply goes to the connection of the latest retry (docs/faults.md, row W22)."""
     leader = cluster.leader()
     routes: list[bytes] = []
     reply = cluster.reply
 
-    def note(peer: Peer, frames: Sequence[bytes]) -> None:
+    def record(peer: Peer, frames: Sequence[bytes]) -> None:
         routes.extend([frames[0]] if frames[1] == request_id else [])
         reply(peer, frames)
 
-    cluster.reply = note  # type: ignore[method-assign]
+    cluster.reply = record  # type: ignore[method-assign]
     request_id = new_request_id(cluster.wall)
     frames = Protocols.REQUEST_UPDATE.encode_request(b"=", SECRET, b"data")
     now, wall = cluster.now, cluster.wall
@@ -107,11 +98,11 @@ def test_slow_update_gets_one_accepted_reply(cluster: VirtualCluster) -> None:
     assert replies(cluster, request_id)[1:] in ([(True, 2)], [(False, None)])
 
 
-# --- many updates in one message --------------------------------------------------------------------------------------
+# --- batches ----------------------------------------------------------------------------------------------------------
 
 
 def request_updates(cluster: VirtualCluster, *updates: tuple[bytes, bytes], client: bytes = b"client") -> bytes:
-    """Send several updates to the leader at once, pairs of request id and data. Return the id of the message."""
+    """Send (request id, data) pairs to the leader as one batch, and return the message id."""
     message_id = new_request_id(cluster.wall)
     frames = Protocols.UPDATES.encode_request(UPDATES, SECRET, *pack_updates(updates))
     cluster.request(cluster.leader().id, message_id, frames, client)
@@ -122,33 +113,29 @@ def new_updates(cluster: VirtualCluster, *data: bytes) -> list[tuple[bytes, byte
     return [(new_request_id(cluster.wall), each) for each in data]
 
 
-def state_data(cluster: VirtualCluster) -> list[bytes]:
-    return [entry.data for entry in cluster.leader().applied if entry.is_state]
-
-
 def test_batch_gets_one_reply_with_last_index(cluster: VirtualCluster) -> None:
     updates = new_updates(cluster, b"one", b"two", b"three")
     message_id = request_updates(cluster, *updates)
     cluster.run(0.1)
     assert replies(cluster, message_id) == [(True, 4)]
-    assert state_data(cluster) == [b"one", b"two", b"three"]
-    # All of them are known now, at the same indexes.
+    assert cluster.leader().data == [b"one", b"two", b"three"]
+    # A retry of the batch is deduplicated.
     message_id = request_updates(cluster, *updates)
     cluster.run(0.1)
     assert replies(cluster, message_id) == [(True, 4)]
-    assert len(state_data(cluster)) == 3
+    assert len(cluster.leader().data) == 3
 
 
 def test_rejects_batch_with_non_consecutive_indexes(cluster: VirtualCluster) -> None:
-    """The client cannot know which index is whose. Those that are new are in the log anyway, each once."""
+    """The client could not map indexes to updates. The new updates are still appended, once each."""
     first, second, third = new_updates(cluster, b"one", b"two", b"three")
     cluster.update(cluster.leader().id, second[1], second[0])
     cluster.run(0.1)
     message_id = request_updates(cluster, first, second, third)
     twice = request_updates(cluster, *new_updates(cluster, b"four"), first, first)
     cluster.run(0.1)
-    assert replies(cluster, message_id) == replies(cluster, twice) == [REFUSED_FOR_EVER]
-    assert state_data(cluster) == [b"two", b"one", b"three", b"four"]
+    assert replies(cluster, message_id) == replies(cluster, twice) == [REJECTED]
+    assert cluster.leader().data == [b"two", b"one", b"three", b"four"]
 
 
 def test_rejects_batch_with_expired_id(cluster: VirtualCluster) -> None:
@@ -156,8 +143,8 @@ def test_rejects_batch_with_expired_id(cluster: VirtualCluster) -> None:
     message_id = request_updates(cluster, (new_request_id(cluster.wall - 9 * HOUR), b"old"), good)
     other_id = request_updates(cluster, late, (new_request_id(cluster.wall - 9 * HOUR), b"old"))
     cluster.run(0.1)
-    assert replies(cluster, message_id) == replies(cluster, other_id) == [REFUSED_FOR_EVER]
-    assert state_data(cluster) == [b"good", b"late"]
+    assert replies(cluster, message_id) == replies(cluster, other_id) == [REJECTED]
+    assert cluster.leader().data == [b"good", b"late"]
 
 
 def test_leadership_loss_rejects_batch(cluster: VirtualCluster) -> None:
@@ -172,17 +159,17 @@ def test_leadership_loss_rejects_batch(cluster: VirtualCluster) -> None:
     cluster.run(0.1)
     last = max(entry.index for entry in cluster.leader().applied if entry.is_state)
     assert replies(cluster, message_id)[-1] == (True, last)
-    assert state_data(cluster) == [b"one", b"two"]
+    assert cluster.leader().data == [b"one", b"two"]
 
 
 def test_oversized_update_does_not_block_rest_of_batch() -> None:
-    """By itself, it is ignored. The client waits only for this one then."""
+    """The oversized update is skipped, and the others are appended."""
     cluster = VirtualCluster(3, max_log_entry_data_size=100)
     cluster.start()
     message_id = request_updates(cluster, *new_updates(cluster, b"one", bytes(101), b"three"))
     cluster.run(0.1)
-    assert replies(cluster, message_id) == [REFUSED_FOR_EVER]
-    assert state_data(cluster) == [b"one", b"three"]
+    assert replies(cluster, message_id) == [REJECTED]
+    assert cluster.leader().data == [b"one", b"three"]
 
 
 def test_drops_batch_over_count_limit(cluster: VirtualCluster) -> None:
@@ -205,35 +192,33 @@ def test_rejects_update_without_known_leader() -> None:
 
 
 @pytest.mark.parametrize(
-    ("age_s", "final"),
+    ("age_seconds", "final"),
     [
-        (9 * HOUR, REFUSED_FOR_EVER),
-        (7.76 * HOUR, REFUSED_FOR_EVER),
+        (9 * HOUR, REJECTED),
+        (7.76 * HOUR, REJECTED),
         (7.74 * HOUR, (True, 2)),
         (0.0, (True, 2)),
         (-0.24 * HOUR, (True, 2)),
-        (-0.26 * HOUR, REFUSED_FOR_EVER),
+        (-0.26 * HOUR, REJECTED),
     ],
 )
-def test_request_id_time_window(cluster: VirtualCluster, age_s: float, final: object) -> None:
+def test_request_id_time_window(cluster: VirtualCluster, age_seconds: float, final: object) -> None:
     """The time of a new id must be later than now - (8 h - 15 min), and earlier than now + 15 min."""
-    request_id = new_request_id(cluster.wall - age_s)
+    request_id = new_request_id(cluster.wall - age_seconds)
     cluster.update(cluster.leader().id, b"data", request_id)
     cluster.run(0.1)
     assert replies(cluster, request_id) == [final]
 
 
-@pytest.mark.parametrize("ahead_s", [720 * HOUR, -720 * HOUR])
-def test_leader_with_wrong_clock_accepts_local_and_remote_ids(ahead_s: float) -> None:
-    cluster = VirtualCluster(1)
-    cluster.start()
-    cluster.leader()
+@pytest.mark.parametrize("ahead_seconds", [720 * HOUR, -720 * HOUR])
+def test_leader_with_wrong_clock_accepts_local_and_remote_ids(ahead_seconds: float) -> None:
+    cluster, _ = started(1)
     cluster.commit(b"x")
     cluster.crash("1")
-    cluster.peers["1"].clock_step = ahead_s
+    cluster.peers["1"].clock_step = ahead_seconds
     cluster.start("1")
     cluster.leader()
-    for ahead in (ahead_s, 0.0, ahead_s):
+    for ahead in (ahead_seconds, 0.0, ahead_seconds):
         request_id = new_request_id(cluster.wall + ahead)
         cluster.update("1", b"data", request_id)
         cluster.run(0.1)
@@ -243,7 +228,7 @@ def test_leader_with_wrong_clock_accepts_local_and_remote_ids(ahead_s: float) ->
 def test_known_id_bypasses_time_window(cluster: VirtualCluster) -> None:
     request_id = new_request_id(cluster.wall - 7.7 * HOUR)
     cluster.update(cluster.leader().id, b"data", request_id)
-    # The id is too old for a new update, but not forgotten yet.
+    # The id is too old for a new update, but not evicted yet.
     cluster.wall_step = 0.2 * HOUR
     cluster.run(1.5)
     cluster.update(cluster.leader().id, b"data", request_id)
@@ -252,9 +237,7 @@ def test_known_id_bypasses_time_window(cluster: VirtualCluster) -> None:
 
 
 def test_accepts_any_id_without_ttl() -> None:
-    cluster = VirtualCluster(1, request_id_ttl=None)
-    cluster.start()
-    cluster.leader()
+    cluster, _ = started(1, request_id_ttl=None)
     request_id = new_request_id(1.0)
     cluster.update("1", b"data", request_id)
     cluster.run(0.1)
@@ -262,7 +245,7 @@ def test_accepts_any_id_without_ttl() -> None:
 
 
 def test_evicted_id_stays_rejected_after_clock_rollback(cluster: VirtualCluster) -> None:
-    """Otherwise, a jump of the clock could let an update in twice (docs/faults.md, row W21)."""
+    """Otherwise, a jump of the clock could apply an update twice (docs/faults.md, row W21)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
     cluster.wall_step = 9 * HOUR
@@ -273,7 +256,7 @@ def test_evicted_id_stays_rejected_after_clock_rollback(cluster: VirtualCluster)
     cluster.wall_step = 0.0
     cluster.update(leader.id, b"data", request_id)
     cluster.run(0.1)
-    assert replies(cluster, request_id)[-1] == REFUSED_FOR_EVER
+    assert replies(cluster, request_id)[-1] == REJECTED
     assert sum(entry.request_id == request_id for entry in leader.entries()) == 1
 
 
@@ -306,8 +289,8 @@ def test_queued_update_is_not_appended_in_later_term(
     frames = Protocols.REQUEST_UPDATE.encode_request(b"=", SECRET, b"data")
     leader.running.receive([b"client", request_id, *frames], cluster.now, cluster.wall)
     other = next(peer_id for peer_id in cluster.ids if peer_id != leader.id)
-    append = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, other, 78, 1, 1, 1)
-    leader.running.receive([b"x", b"\1", *append], cluster.now, cluster.wall)
+    request = append(78, 1, 1, 1, leader=other)
+    leader.running.receive([b"x", b"\1", *request], cluster.now, cluster.wall)
     leader.wake()
     cluster.run(0.001)
     assert leader.log.last_index == 1
@@ -315,15 +298,15 @@ def test_queued_update_is_not_appended_in_later_term(
 
 
 def test_uncommitted_updates_are_bounded(cluster: VirtualCluster) -> None:
-    """Further updates are dropped until there is room again (docs/faults.md, row W23)."""
+    """Further updates are dropped until capacity is available (docs/faults.md, row W23)."""
     cluster.limits.uncommitted_count_max = 5
     leader = cluster.leader()
-    cut, cluster.cut = cluster.cut, {(a, b) for a in cluster.ids for b in cluster.ids}
+    cluster.partition()
     ids = [cluster.update(leader.id, b"data") for _ in range(8)]
     cluster.run(0.05)
     assert leader.log.last_index == 6
     assert leader.running.dropped["too many uncommitted updates"] == 3
-    cluster.cut = cut
+    cluster.heal()
     cluster.run(0.2)
     assert [bool(cluster.committed(request_id)) for request_id in ids] == [True] * 5 + [False] * 3
     cluster.update(leader.id, b"data", ids[-1])
@@ -335,13 +318,13 @@ def test_uncommitted_updates_are_bounded(cluster: VirtualCluster) -> None:
 def test_update_quota_per_client(
     cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, count_max: int, size: int
 ) -> None:
-    """Half of the room is for anybody. Of the rest, each client gets an eighth of the whole."""
+    """Half of the capacity is shared. Beyond that, each client may use an eighth of the total."""
     monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 1600)
     cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = count_max, count_max // 2
     leader, data = cluster.leader(), bytes(size)
-    for _ in range(2):  # What was committed no longer counts.
+    for _ in range(2):  # Committed updates release their quota.
         before = leader.running.dropped.copy()
-        cut, cluster.cut = cluster.cut, {(a, b) for a in cluster.ids for b in cluster.ids}
+        cluster.partition()
         greedy = [cluster.update(leader.id, data) for _ in range(14)]
         cluster.run(0.05)
         others = [cluster.update(leader.id, data, client=b"%d" % number) for number in (1, 1, 2, 2, 3, 3, 4, 4)]
@@ -350,7 +333,7 @@ def test_update_quota_per_client(
             "too many uncommitted updates of a client": 4,
             "too many uncommitted updates": 2,
         }
-        cluster.cut = cut
+        cluster.heal()
         cluster.run(0.2)
         assert [bool(cluster.committed(each)) for each in greedy] == [True] * 10 + [False] * 4
         assert [bool(cluster.committed(each)) for each in others] == [True] * 6 + [False] * 2

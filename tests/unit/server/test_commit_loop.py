@@ -1,4 +1,4 @@
-"""The commit loop and the socket functions, with examples and with random operations that compare the twins."""
+"""The commit loop and the socket functions: examples, and differential tests of compiled module and fallback."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ import zmq
 from support.builds import COMPILED, PURE, build_module
 from support.hostile import hostile_messages
 from support.outcomes import outcome
-from support.virtual_cluster import SECRET as VIRTUAL_SECRET
-from support.virtual_cluster import VirtualCluster
+from support.virtual_cluster import SECRET, VirtualCluster
 from zmqraft.constants import UPDATES
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_entry, new_request_id
 from zmqraft.protocol.packing import pack_updates
@@ -22,10 +21,9 @@ from zmqraft.protocol.zmq_io import send_message
 from zmqraft.server.engine.clients import requests
 from zmqraft.storage.request_index import RequestIndex
 
-SECRET = b"secret"
 NOW = 1_800_000_000
 OPERATIONS = 110_000
-#: The largest message that `Intake.drain` returns whole.
+#: The largest message that `Intake.drain` does not truncate.
 SIZE_MAX = 64 * 1024 * 1024
 
 
@@ -217,7 +215,7 @@ def test_compiled_intake_consumes_new_updates(build: str, sockets: Sockets) -> N
 
 
 def test_drain_limit_counts_batched_updates(loop: ModuleType, sockets: Sockets) -> None:
-    """So a client with many in each message holds up neither heartbeats nor other clients."""
+    """A client that sends large batches must not delay heartbeats or other clients."""
     leader = Leader(loop)
     leader.open()
     ids = [new_request_id(NOW) for _ in range(40)]
@@ -231,7 +229,7 @@ def test_drain_limit_counts_batched_updates(loop: ModuleType, sockets: Sockets) 
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_partly_known_batch_keeps_order(build: str, sockets: Sockets) -> None:
-    """After an election, a client repeats all its messages, and the new leader may have the beginning of one."""
+    """After an election, a client retries all its batches, and the new leader may have a prefix of one."""
     leader = Leader(build_module("commit_loop", build))
     leader.open()
     ids = [new_request_id(NOW) for _ in range(6)]
@@ -250,7 +248,7 @@ def test_partly_known_batch_keeps_order(build: str, sockets: Sockets) -> None:
 
 
 def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None:
-    """However many messages wait, and however large they are, they never have to fit into memory at once."""
+    """The queued messages never have to fit into memory at once."""
     data = bytes(8 * 1024 * 1024)
     messages = [
         [b"\1", b"^", SECRET, data],
@@ -269,7 +267,7 @@ def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None
 
 
 def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType, sockets: Sockets) -> None:
-    """A message without the right secret is cut after its fifth frame. One above the limit is cut after its first."""
+    """An unauthenticated message is truncated after five frames, an oversized one after the first."""
     head = [b"\1", b"mine", SECRET]
     append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
     entry = encode_entry(new_request_id(NOW), 0, 4, bytes(80))
@@ -305,7 +303,7 @@ def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType
 
 
 def test_skips_huge_message_over_several_calls(loop: ModuleType, sockets: Sockets) -> None:
-    """The turn ends before the message does, so a leader's heartbeats continue."""
+    """The iteration ends before the message does, so a leader's heartbeats continue."""
     sockets.dealer.send_multipart([b"\1", b"mine", b"wrong", *[b""] * 600_000])
     sockets.dealer.send_multipart([b"\2", b"^", SECRET])
     intake = Leader(loop).intake
@@ -319,13 +317,13 @@ def test_skips_huge_message_over_several_calls(loop: ModuleType, sockets: Socket
 
 def test_unauthenticated_flood_is_only_counted(loop: ModuleType, sockets: Sockets) -> None:
     """Messages without the secret must not cost more than reading them."""
-    strangers = [[b"\1", b"^", b"wrong"], [b""], [b"\1", b"^"], [new_request_id(NOW), b"=", b"", b"data"]]
+    unauthenticated = [[b"\1", b"^", b"wrong"], [b""], [b"\1", b"^"], [new_request_id(NOW), b"=", b"", b"data"]]
     for _ in range(100):
-        for message in (*strangers, [b"\1", b"^", SECRET]):
+        for message in (*unauthenticated, [b"\1", b"^", SECRET]):
             sockets.dealer.send_multipart(message)
     intake = Leader(loop).intake
     others = intake.drain(sockets.router, 1000, SIZE_MAX)
-    assert [frames[1:] for frames, _ in others[:5]] == [*strangers, [b"\1", b"^", SECRET]]
+    assert [frames[1:] for frames, _ in others[:5]] == [*unauthenticated, [b"\1", b"^", SECRET]]
     assert len(others) == 16 + 100
     assert intake.flood_count == 400 - 16
     assert intake.drain(sockets.router, 1000, SIZE_MAX) == []
@@ -333,7 +331,7 @@ def test_unauthenticated_flood_is_only_counted(loop: ModuleType, sockets: Socket
 
 
 def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> None:
-    """Each connection that has sent it is reported once. One that floods the peer without it can be cut."""
+    """Each authenticated connection is reported once. A flooding connection is reported so that it can be closed."""
     intake, known = Leader(loop).intake, []
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         port = router.bind_to_random_port("tcp://127.0.0.1")
@@ -360,20 +358,20 @@ def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> Non
 
 def test_drain_separates_denied_messages(loop: ModuleType, sockets: Sockets) -> None:
     """Connections within a process have no keys, so only the type decides here."""
-    leader, asked = Leader(loop), []
+    leader, calls = Leader(loop), []
     leader.open()
     messages = [update()[1:], [b"\1", b"^", SECRET], update()[1:], [b"\2", b"mine", SECRET, *[b""] * 20], [b"\3", b"^"]]
     for message in messages:
         sockets.dealer.send_multipart(message)
 
     def allows(key: str, message_type: bytes, frame_count: int) -> bool:
-        asked.append((key, message_type, frame_count))
+        calls.append((key, message_type, frame_count))
         return message_type == b"^"
 
     others = leader.intake.drain(sockets.router, 100, SIZE_MAX, allows)
     # The last message does not have the secret.
     assert others == [([b"12345", *messages[1]], None), ([b"12345", *messages[4]], None)]
-    assert asked == [("", b"=", 5), ("", b"^", 4), ("", b"=", 5), ("", b"mine", 9)]
+    assert calls == [("", b"=", 5), ("", b"^", 4), ("", b"=", 5), ("", b"mine", 9)]
     denied = [
         ("", 5, [b"12345", *messages[0][:2]]),
         ("", 5, [b"12345", *messages[2][:2]]),
@@ -390,7 +388,7 @@ def test_replies_keep_order(loop: ModuleType, sockets: Sockets) -> None:
     replies, waiting = loop.ReplyQueue(), loop.WaitingUpdates()
     ids = [new_request_id(NOW) for _ in range(4)]
     for index, request_id in enumerate(ids, 1):
-        waiting.add(index, b"12345" if index != 3 else b"who is that", request_id, 1)
+        waiting.add(index, b"12345" if index != 3 else b"unknown", request_id, 1)
     waiting.accepted(1, 4, replies)
     replies.append([b"12345", b"\1", b"in between"])
     waiting.applied(1, 3, replies)
@@ -460,7 +458,7 @@ def test_closed_socket_raises(zmq_io: ModuleType, loop: ModuleType) -> None:
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
-    """After each random operation, both twins are in the same state."""
+    """After each random operation, both implementations are in the same state."""
     random = Random(seed)
     leaders = [Leader(build_module("commit_loop", PURE)), Leader(build_module("commit_loop", build))]
     term, last_index, applied = 1, 0, 0
@@ -500,7 +498,7 @@ def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
 
 
 def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The compiled intake takes only what `ClientRequests` would take as well, and with the same result."""
+    """The compiled intake consumes only updates that `ClientRequests` would accept, with the same result."""
     monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 5000)
     random = Random(seed)
     clusters = [VirtualCluster(1, seed, max_log_entry_data_size=1000) for _ in range(2)]
@@ -508,26 +506,21 @@ def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPat
         cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = 20, 10
         cluster.start()
         cluster.leader()
-    hostile = hostile_messages(seed, 3000, VIRTUAL_SECRET)
+    hostile = hostile_messages(seed, 3000, SECRET)
     seen = [new_request_id(clusters[0].wall)]
     for number in range(3000):
         if random.random() < 0.3:
             frames = next(hostile)
         else:
-            age_s = random.choice((0, 0, 0, 0, 0, 9, 7.8, 7.7, -0.2, -0.3)) * 3600
+            age = random.choice((0, 0, 0, 0, 0, 9, 7.8, 7.7, -0.2, -0.3)) * 3600
             fresh = random.random() < 0.8
-            seen.append(new_request_id(clusters[0].wall - age_s) if fresh else random.choice(seen[-50:]))
-            frames = [seen[-1], b"=", VIRTUAL_SECRET, bytes(random.choice((1, 1, 10, 100, 1000, 1001, 0)))]
+            seen.append(new_request_id(clusters[0].wall - age) if fresh else random.choice(seen[-50:]))
+            frames = [seen[-1], b"=", SECRET, bytes(random.choice((1, 1, 10, 100, 1000, 1001, 0)))]
             if random.random() < 0.3:
                 known = random.choices(seen[-50:], k=random.choice((0, 0, 0, 1, 3)))
-                new = [new_request_id(clusters[0].wall - age_s) for _ in range(random.choice((1, 1, 4)))]
+                new = [new_request_id(clusters[0].wall - age) for _ in range(random.choice((1, 1, 4)))]
                 seen += new
-                frames = [
-                    seen[-1],
-                    UPDATES,
-                    VIRTUAL_SECRET,
-                    *pack_updates((each, frames[3] or b"x") for each in known + new),
-                ]
+                frames = [seen[-1], UPDATES, SECRET, *pack_updates((each, frames[3] or b"x") for each in known + new)]
         frames = [random.choice((b"client", b"1", b"2", b"3", b"4", b"5", b"6")), *frames]
         offered, admitted = (cluster.peers["1"].running for cluster in clusters)
         offered.receive(frames, clusters[0].now, clusters[0].wall)
