@@ -139,7 +139,8 @@ class Scenario:
             logging.getLogger().addHandler(log)
             stack.callback(logging.getLogger().removeHandler, log)
             return log
-        function = inspect.unwrap(getattr(module, name))
+        owner = module if hasattr(module, name) else _module(str(Path(self.test).with_name("conftest.py")))
+        function = inspect.unwrap(getattr(owner, name))
         return function(
             **{each: self._fixture(each, module, cache, stack) for each in inspect.signature(function).parameters}
         )
