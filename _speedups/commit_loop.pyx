@@ -1,10 +1,11 @@
 # cython: language_level=3
-"""The hot path for updates on a leader, and for every message on the ROUTER socket. The compiled twin of
-_commit_loop.py.
+"""The hot path for updates on the leader and for all messages on the ROUTER socket.
 
-No Python object is created for an update. Its frames are read from libzmq's memory, its bytes are copied once, into the
-batch, and the route to its client is stored in a ring by the index of its entry. Import either twin through
+The pure-Python fallback, _commit_loop.py, documents the interface in full. Import either module through
 `zmqraft.server.engine.clients.commit_loop`.
+
+An update allocates no Python object. Its frames are read from libzmq's memory, its data is copied once into the batch,
+and the route to its client is stored in a ring buffer by entry index.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -43,25 +44,23 @@ cdef enum:
     # Identity, message id, type, secret, leader id, term, previous index, previous term, commit index; then entries.
     APPEND_FRAMES = 9
     RING_SIZE_MIN = 1024
-    # A wider gap between two waiting indexes is not filled with empty slots.
+    # Larger gaps between waiting indexes are not padded with empty slots.
     GAP_MAX = 65536
     # Identity, message id, type, secret.
     HEAD_FRAMES = 4
-    # The same and the id of the sender, if that is a peer.
-    STRANGER_FRAMES = 5
-    # `Intake.drain` returns at most this many messages from senders that do not know the secret. It only counts further
-    # ones, which are a flood.
-    STRANGERS_MAX = 16
-    # `Intake.drain` returns early once it has this many messages that it did not take, or this many bytes of them.
+    # The same, plus the sender's id if it is a peer.
+    UNAUTHENTICATED_FRAMES = 5
+    # `Intake.drain` returns at most this many unauthenticated messages. The rest are counted as a flood.
+    UNAUTHENTICATED_MAX = 16
+    # `Intake.drain` returns early after this many unconsumed messages, or this many bytes of them.
     OTHERS_MAX = 1024
     OTHERS_SIZE_MAX = 16 * 1024 * 1024
-    # Every frame counts as at least this many bytes, the size of the smallest log entry, so that empty ones are not
-    # free.
+    # The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
     FRAME_SIZE_MIN = 21
-    # `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot hold up heartbeats.
+    # `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats.
     SKIPPED_FRAMES_MAX = 256 * 1024
-    # How many connections `Intake` knows, as a power of two.
-    MET_BITS = 10
+    # The base-2 logarithm of the capacity of the cache of authenticated connections.
+    SEEN_BITS = 10
 
 cdef bytes _OK = b"\x01"
 
@@ -90,7 +89,7 @@ cdef inline bytes bytes_of(const void *start, Py_ssize_t size):
 
 
 cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil:
-    """Write an index as MessagePack, like Node.js: in the shortest form, and as a float from 2^31 on.
+    """Encode an index as MessagePack like Node.js: in the shortest form, and as a float from 2^31 up.
 
     Returns the number of bytes, at most 9.
     """
@@ -128,7 +127,7 @@ cdef bytes packed_index(int64_t index):
 
 
 cdef inline bint is_nobody(Route *route) noexcept:
-    """Return whether this is `NOBODY`. Only libzmq makes identities that begin with 0, and those have 5 bytes."""
+    """Return whether this is `NOBODY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
     return route.identity_size == 4 and route.identity[0] == 0
 
 
@@ -138,7 +137,7 @@ cdef list frames_of(Route *route):
 
 
 cdef class ReplyQueue:
-    """Replies on their way to the ROUTER socket, in order."""
+    """A FIFO queue of replies for the ROUTER socket."""
 
     cdef Acknowledgement *_acknowledgements
     cdef Py_ssize_t _count, _capacity
@@ -194,11 +193,7 @@ cdef class ReplyQueue:
             position += 1
 
     def flush(self, socket, send):
-        """Send all replies, using ``send`` for those that are not about updates.
-
-        ``send`` takes the arguments of `send_message`. Replies are dropped if the client is gone, or if there is no
-        room for them because the client does not read.
-        """
+        """Send all replies. Those that are not update acknowledgments go through ``send``."""
         cdef void *handle = handle_of(socket)
         cdef Py_ssize_t position = 0, before
         for before, frames, entries in self._others:
@@ -225,7 +220,7 @@ cdef class ReplyQueue:
 
 
 cdef class WaitingUpdates:
-    """The clients that wait for their update to be applied, by the index of its entry."""
+    """The clients that wait for their update to be applied, by entry index."""
 
     # A ring of _length slots for the indexes from _base on; its capacity is a power of two.
     cdef Route *_slots
@@ -233,7 +228,7 @@ cdef class WaitingUpdates:
     cdef int64_t _base
     # By index: (identity, request id, size), for clients that do not fit into the ring.
     cdef dict _others
-    #: The total size that was given to `add` for the waiting updates, in bytes.
+    #: The total size of the pending updates, in bytes.
     cdef readonly int64_t size
 
     def __cinit__(self):
@@ -311,23 +306,17 @@ cdef class WaitingUpdates:
         return 0
 
     def add(self, int64_t index, bytes identity not None, bytes request_id not None, Py_ssize_t size):
-        """Let a client wait for the entry at ``index``, which has ``size`` bytes.
-
-        It replaces the client that waited for this index before, but the first size still counts.
-        """
+        """Register a client for the entry at ``index``, which has ``size`` bytes."""
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
         self.add_route(index, span_of(identity), span_of(request_id), size)
 
     def applied(self, int64_t first, int64_t last, ReplyQueue replies not None):
-        """Answer the clients that wait for an index from ``first`` to ``last``, because these entries are applied."""
+        """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
         self._answer(first, last, replies, True)
 
     def accepted(self, int64_t first, int64_t last, ReplyQueue replies not None):
-        """Tell the clients that wait for an index from ``first`` to ``last`` that their updates are accepted.
-
-        They keep waiting for the final reply.
-        """
+        """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
         self._answer(first, last, replies, False)
 
     cdef int _answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1:
@@ -382,7 +371,7 @@ cdef class WaitingUpdates:
         return frames_of(self._slot(index)) if other is None else [other[0], other[1]]
 
     def refuse_all(self, refusal, ReplyQueue replies not None):
-        """Send ``refusal`` to all waiting clients, in the order of their indexes, and forget them."""
+        """Send ``refusal`` to all waiting clients in index order, and remove them."""
         for index in self._indexes(0, 0x7FFFFFFFFFFFFFFE):
             route = self._route(index)
             if route[0] != NOBODY:
@@ -393,11 +382,7 @@ cdef class WaitingUpdates:
 
 
 cdef class Intake:
-    """Reads the messages from the ROUTER socket, and collects a leader's new updates between `open` and `close`.
-
-    Each new update becomes the next entry of a batch, and its client waits for it. `ClientRequests` decides which
-    updates are new. To save time, the compiled twin also finds out by itself, for those that are certainly new.
-    """
+    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`."""
 
     cdef bytes _secret
     cdef Py_ssize_t _data_size_max
@@ -405,8 +390,8 @@ cdef class Intake:
     cdef object _find_request
     cdef RequestIndex _index
     cdef BatchBuilder _builder
-    # The positions + 1 of the entries of the batch, by the hash of their ids. At most half of the table is in use. Its
-    # size is a power of two.
+    # An open-addressing hash table from request id to batch position + 1. Its size is a power of two, and its load
+    # factor at most 0.5.
     cdef uint32_t *_table
     cdef Py_ssize_t _table_size
     cdef bint _is_open
@@ -416,29 +401,27 @@ cdef class Intake:
     cdef Py_ssize_t _room_count, _room_size, _others_size
     #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
     cdef readonly bint is_skipping
-    #: How many messages of a flood the last call of `drain` has dropped, and the descriptor of a connection that they
-    #: came from, or -1.
+    #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their connections,
+    #: or -1.
     cdef readonly Py_ssize_t flood_count
     cdef readonly int flood_source
-    #: The identities and descriptors of the connections from which the last call of `drain` has got the secret for the
-    #: first time. Some may be here again.
+    #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A connection
+    #: may be reported more than once.
     cdef readonly list newcomers
-    # The identities of these connections, each at a place that depends on it.
-    cdef uint64_t _met[1 << MET_BITS]
-    #: The messages that the last call of `drain` has refused: the key of each sender, the number of frames, and the
-    #: first three of them.
+    # A direct-mapped cache of the identities of authenticated connections.
+    cdef uint64_t _seen[1 << SEEN_BITS]
+    #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
     cdef readonly list denied
-    cdef Py_ssize_t _strangers_count
-    # The key that was last allowed to update in the present call of `drain`.
+    cdef Py_ssize_t _unauthenticated_count
+    # The key most recently authorized for updates in the current `drain`.
     cdef bytes _writer
 
     def __init__(self, bytes secret not None, Py_ssize_t data_size_max, WaitingUpdates waiting not None, find_request):
-        """``find_request`` returns the log index of a request id, or None if the id is new."""
         self._secret = secret
         self._data_size_max = data_size_max
         self._waiting = waiting
         self._find_request = find_request
-        # If this is a method of the compiled RequestIndex, call it without a detour through Python.
+        # Call the compiled RequestIndex directly, bypassing Python.
         owner = getattr(find_request, "__self__", None)
         if type(owner) is RequestIndex and find_request == owner.find:
             self._index = owner
@@ -462,14 +445,7 @@ cdef class Intake:
         Py_ssize_t room_count,
         Py_ssize_t room_size,
     ):
-        """Collect updates as the leader of ``term``. The next entry gets ``first_index``.
-
-        Earlier updates that `take` has not returned yet are kept if the term and the index still fit.
-
-        The other arguments are for `offer`. An update is certainly new only if the time in its request id is between
-        the two times, in seconds since the epoch, both excluded. At most ``room_count`` updates are taken, and none
-        after their data has reached ``room_size`` bytes.
-        """
+        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``."""
         if term != self._term or first_index != self._first_index:
             self.close()
         self._is_open = True
@@ -478,15 +454,15 @@ cdef class Intake:
         self._room_count, self._room_size = room_count, room_size
 
     def close(self):
-        """Take no more updates, and drop those that `take` has not returned yet."""
+        """Stop collecting updates, and drop those that `take` has not returned yet."""
         self._is_open = False
         self.take()
 
     def find(self, bytes request_id not None):
-        """Return the index that an update of this turn will get, or None."""
+        """Return the index of an update in the current batch, or None."""
         cdef uint32_t position = 0
         if len(request_id) == REQUEST_ID_SIZE:
-            position = self._table[self._place_of(span_of(request_id).start)]
+            position = self._table[self._bucket_of(span_of(request_id).start)]
         return self._first_index + position - 1 if position else None
 
     cdef int _grow(self) except -1:
@@ -498,22 +474,22 @@ cdef class Intake:
         free(self._table)
         self._table, self._table_size = table, size
         for position in range(self._builder.count):
-            table[self._place_of(self._id_at(position))] = <uint32_t> (position + 1)
+            table[self._bucket_of(self._id_at(position))] = <uint32_t> (position + 1)
         return 0
 
     cdef inline const uint8_t *_id_at(self, Py_ssize_t position) noexcept:
         return self._builder.data + self._builder.offsets[position]
 
-    cdef inline Py_ssize_t _place_of(self, const uint8_t *request_id) noexcept:
-        """Return the place of an id in the table, or the free place where it belongs."""
+    cdef inline Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept:
+        """Return the bucket that holds an id, or the empty bucket for it."""
         cdef uint64_t hash
-        cdef Py_ssize_t place
+        cdef Py_ssize_t bucket
         memcpy(&hash, request_id + 4, 8)
         hash = (hash ^ (hash >> 29)) * <uint64_t> 0x9E3779B97F4A7C15
-        place = <Py_ssize_t> (hash >> 32) & (self._table_size - 1)
-        while self._table[place] and memcmp(self._id_at(self._table[place] - 1), request_id, REQUEST_ID_SIZE):
-            place = (place + 1) & (self._table_size - 1)
-        return place
+        bucket = <Py_ssize_t> (hash >> 32) & (self._table_size - 1)
+        while self._table[bucket] and memcmp(self._id_at(self._table[bucket] - 1), request_id, REQUEST_ID_SIZE):
+            bucket = (bucket + 1) & (self._table_size - 1)
+        return bucket
 
     # --- updates ----------------------------------------------------------------------------------------------------
 
@@ -521,20 +497,20 @@ cdef class Intake:
         cdef uint32_t seconds = (
             (<uint32_t> request_id[0] << 24) | (<uint32_t> request_id[1] << 16) | (request_id[2] << 8) | request_id[3]
         )
-        if not self._after_seconds < seconds < self._before_seconds or self._table[self._place_of(request_id)]:
+        if not self._after_seconds < seconds < self._before_seconds or self._table[self._bucket_of(request_id)]:
             return False
         if self._index is not None:
             return self._index.find_c(request_id) == 0
         return self._find_request(bytes_of(request_id, REQUEST_ID_SIZE)) is None
 
-    cdef inline bint _knows_secret(self, Span secret) noexcept:
+    cdef inline bint _is_secret(self, Span secret) noexcept:
         return is_secret(self._secret, secret.start, secret.size)
 
     cdef bint _offer(self, Span identity, Span request_id, Span secret, Span data) except -1:
         if not (
             self._is_open
             and request_id.size == REQUEST_ID_SIZE
-            and self._knows_secret(secret)
+            and self._is_secret(secret)
             and 0 < data.size <= self._data_size_max
             and self._room_count > 0
             and self._room_size > 0
@@ -545,7 +521,7 @@ cdef class Intake:
         return True
 
     cdef bint _offer_many(self, Span identity, Span message_id, Span secret, Span table, Span data) except -1:
-        """Take the updates of one message that are certainly new. Return whether that were all."""
+        """Consume the certainly new updates of a batch. Return whether all were consumed."""
         cdef Py_ssize_t count = table.size // 4, position, start = 0, end
         cdef const uint8_t *entry
         cdef Span update
@@ -555,7 +531,7 @@ cdef class Intake:
         if not (
             self._is_open
             and message_id.size == REQUEST_ID_SIZE
-            and self._knows_secret(secret)
+            and self._is_secret(secret)
             and table.size % 4 == 0
             and 0 < count <= UPDATES_MAX
         ):
@@ -583,7 +559,7 @@ cdef class Intake:
                 and self._room_size > 0
                 and self._is_new(entry)
             ):
-                # Go on, because the next messages of the client must not overtake the rest of this one.
+                # Consume the rest anyway, so that the client's later messages cannot overtake it.
                 all_taken = False
                 continue
             is_last = all_taken and position == count - 1
@@ -595,16 +571,13 @@ cdef class Intake:
         if 2 * self._builder.count >= self._table_size:
             self._grow()
         self._builder.add(request_id.start, STATE, self._term, data.start, data.size)
-        self._table[self._place_of(request_id.start)] = <uint32_t> self._builder.count
+        self._table[self._bucket_of(request_id.start)] = <uint32_t> self._builder.count
         self._room_count -= 1
         self._room_size -= data.size
         return self._waiting.add_route(index, identity, message_id, data.size)
 
     def offer(self, frames):
-        """Take a message if its updates are certainly new and there is room for them. Return whether it was taken.
-
-        Only the compiled twin takes any. If it takes only some updates of a message, it returns False.
-        """
+        """Consume a message if its updates are certainly new and within the limits. Return whether it was consumed."""
         if len(frames) == UPDATES_FRAMES and frames[2] == UPDATES:
             return self._offer_many(
                 span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4]), span_of(frames[5])
@@ -614,10 +587,7 @@ cdef class Intake:
         )
 
     def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
-        """Make a new update the next entry, and let its client wait.
-
-        Raises LocalProtocolError, and changes nothing, if the id has the wrong size or there is no data.
-        """
+        """Append a new update to the batch, and register its client."""
         if len(request_id) != REQUEST_ID_SIZE or len(data) == 0:
             raise LocalProtocolError(
                 f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
@@ -638,30 +608,17 @@ cdef class Intake:
     # --- the socket -------------------------------------------------------------------------------------------------
 
     def drain(self, socket, count_max, size_max, allows=None):
-        """Read messages that have arrived, and `offer` each. Return those that were not taken.
-
-        Stops after ``count_max`` messages, where one with many updates counts as many, or once 1024 were not taken, or
-        16 MiB of them. The entries of an AppendEntries are returned as a batch with first index 0,
-        after the other frames. If one of the entries is malformed, the message is returned as frames only.
-
-        A message with a wrong secret is cut off after its fifth frame, and a message of more than ``size_max`` bytes
-        after its identity. Each call skips only a limited number of frames, so skipping the rest of a message may take
-        several calls (`is_skipping`). Of the messages without the secret, only the first 16 are returned; the others
-        count as a flood.
-
-        If connections have keys, ``allows`` returns whether a message is allowed, given the key of its sender, its type
-        and the number of its frames (at most 9). The others are in `denied`.
-        """
+        """Read the available messages and `offer` each. Return those that were not consumed."""
         cdef void *handle = handle_of(socket)
         cdef zmqraft_msg_t parts[APPEND_FRAMES]
         cdef Py_ssize_t taken = 0, allowed = clipped_count(count_max), message_size_max = clipped_count(size_max)
         cdef Py_ssize_t skippable = SKIPPED_FRAMES_MAX
         cdef int count, position
         cdef Span name
-        # Whether the previous message may not have been read to its end.
+        # Whether the previous message may have unread frames.
         cdef bint more = True
         cdef list others = []
-        self._others_size = self._strangers_count = self.flood_count = 0
+        self._others_size = self._unauthenticated_count = self.flood_count = 0
         self.flood_source = -1
         self.denied = []
         self.newcomers = []
@@ -679,11 +636,11 @@ cdef class Intake:
                 if count == 1 and self._index is not None and msg_size(&parts[1]) == REQUEST_ID_SIZE:
                     self._index.prefetch(<uint8_t *> msg_data(&parts[1]))
                 count += 1
-            if _is_updates(parts, count) and self._knows(parts, count):
+            if _is_updates(parts, count) and self._has_secret(parts, count):
                 taken += msg_size(&parts[HEAD_FRAMES]) // 4
             try:
                 name = content_of(&parts[0])
-                self._meet(name, parts, count)
+                self._note_connection(name, parts, count)
                 if allows is not None and self._is_denied(parts, count, allows):
                     pass
                 elif self._take_update(name, parts, count):
@@ -692,46 +649,46 @@ cdef class Intake:
                     self.flood_count += 1
                     self.flood_source = _source_of(&parts[0])
                 else:
-                    others.append(self._read_on(handle, parts, count, more, message_size_max))
+                    others.append(self._read_rest(handle, parts, count, more, message_size_max))
             finally:
                 for position in range(count):
                     msg_close(&parts[position])
         return others
 
     def forget_connections(self):
-        """Report each connection in `newcomers` again when it sends the next complete message."""
-        memset(self._met, 0, sizeof(self._met))
+        """Clear the connection cache, so that each connection is reported in `newcomers` again."""
+        memset(self._seen, 0, sizeof(self._seen))
 
-    cdef bint _knows(self, zmqraft_msg_t *parts, int count) noexcept:
+    cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept:
         """Return whether a message contains the secret."""
-        return count >= HEAD_FRAMES and self._knows_secret(content_of(&parts[3]))
+        return count >= HEAD_FRAMES and self._is_secret(content_of(&parts[3]))
 
-    cdef inline int _meet(self, Span name, zmqraft_msg_t *parts, int count) except -1:
-        """Note the connection of a message with the secret in `newcomers`, unless it was noted before."""
+    cdef inline int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1:
+        """Report an authenticated connection in `newcomers`, unless it is cached."""
         cdef uint64_t identity = 0
         if name.size == 5:
             memcpy(&identity, name.start, 5)
-        cdef uint64_t *place = &self._met[(identity * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - MET_BITS)]
-        # libzmq's own names begin with a zero, and no other connection gets the same one.
-        if (name.start[0] or place[0] != identity) and self._knows(parts, count):
-            place[0] = identity
+        cdef uint64_t *bucket = &self._seen[(identity * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - SEEN_BITS)]
+        # Identities generated by libzmq start with a zero byte and are never reused.
+        if (name.start[0] or bucket[0] != identity) and self._has_secret(parts, count):
+            bucket[0] = identity
             self.newcomers.append((_frame(&parts[0]), _source_of(&parts[0])))
         return 0
 
     cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1:
-        """Return whether a message with the secret is not allowed, and note it in `denied`."""
-        if not self._knows(parts, count):
+        """Return whether an authenticated message is unauthorized, and if so add it to `denied`."""
+        if not self._has_secret(parts, count):
             return False
         cdef const char *user = msg_gets(&parts[0], "User-Id")
         cdef bint is_update = _is_type(&parts[2], 61)  # =
         cdef bytes key = b""
         cdef str name
         if user is not NULL:
-            # Most messages are updates, and come in a row from the same client.
+            # Most messages are consecutive updates from the same client.
             if is_update and self._writer is not None and strcmp(user, PyBytes_AS_STRING(self._writer)) == 0:
                 return False
             key = user
-        # Without a ZAP handler, this may be anything that the client has sent.
+        # Without a ZAP handler, the client controls this value.
         name = key.decode(errors="replace")
         if allows(name, _frame(&parts[2]), count):
             if is_update:
@@ -741,10 +698,10 @@ cdef class Intake:
         return True
 
     cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept:
-        if self._knows(parts, count):
+        if self._has_secret(parts, count):
             return False
-        self._strangers_count += 1
-        return self._strangers_count > STRANGERS_MAX
+        self._unauthenticated_count += 1
+        return self._unauthenticated_count > UNAUTHENTICATED_MAX
 
     cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1:
         if count == UPDATES_FRAMES and _is_updates(parts, count):
@@ -759,13 +716,13 @@ cdef class Intake:
             name, content_of(&parts[1]), content_of(&parts[3]), content_of(&parts[4])
         )
 
-    cdef tuple _read_on(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
+    cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
         """Read the rest of a message unless it is too large or lacks the secret. `drain` skips what is left."""
         cdef list frames = []
         cdef Py_ssize_t size = 0
         cdef int position
-        if not self._knows(parts, count):
-            count, more = min(count, STRANGER_FRAMES), False
+        if not self._has_secret(parts, count):
+            count, more = min(count, UNAUTHENTICATED_FRAMES), False
         for position in range(count):
             size += _cost(&parts[position])
         if size <= size_max:
@@ -796,7 +753,7 @@ cdef class Intake:
 
 
 cdef int _source_of(zmqraft_msg_t *message) except? -2:
-    """Return the descriptor of the connection that a message came from, or -1 if there is none."""
+    """Return the file descriptor of a message's connection, or -1 if there is none."""
     cdef const char *descriptor = msg_gets(message, "__fd")
     return -1 if descriptor is NULL else int(descriptor)
 
@@ -810,7 +767,7 @@ cdef bint _is_type(zmqraft_msg_t *message, uint8_t character) noexcept:
 
 
 cdef bint _is_updates(zmqraft_msg_t *parts, int count) noexcept:
-    """Return whether a message has the type of those with many updates, and a table of them."""
+    """Return whether a message is a batch of updates with an offset table."""
     cdef Span type
     if count < UPDATES_FRAMES:
         return False
