@@ -22,8 +22,8 @@ settings.register_profile(
 settings.register_profile("explore", settings.get_profile("default"), derandomize=False, max_examples=5000)
 settings.load_profile("default")
 
-#: These files take longest, so they come first. Otherwise one process would still run them when the others have ended.
-_LONG = (
+#: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
+_SLOWEST = (
     "simulation/test_mutants.py",
     "integration/faults/test_networks.py",
     "integration/server/test_membership.py",
@@ -42,15 +42,13 @@ _LONG = (
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=1, help="the seed of the random tests (default: 1)")
-    parser.addoption(
-        "--rewrite", action="store_true", help="write what comes out into the transcripts (tests/simulation)"
-    )
-    parser.addoption("--fuzz-seconds", type=float, help="fuzz each target for so long (tests/fuzz)")
+    parser.addoption("--rewrite", action="store_true", help="update the transcripts (tests/simulation)")
+    parser.addoption("--fuzz-seconds", type=float, help="fuzzing time per target (tests/fuzz)")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Run the whole suite in several processes, since many tests wait for peers. Chosen files run in this process."""
+    """Run the whole suite in several processes, since many tests wait for peers. Named files run in this process."""
     is_whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS and not hasattr(config, "workerinput")
     if is_whole and config.pluginmanager.hasplugin("xdist") and config.option.numprocesses is None:
         config.option.numprocesses = 0 if config.option.usepdb else 2 * len(os.sched_getaffinity(0))
@@ -61,7 +59,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # A shell without job control starts background processes with SIGINT ignored, and the processes of the tests would
+    # A shell without job control starts background processes with SIGINT ignored, and child processes would
     # inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -72,9 +70,9 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Put the longest tests first. Deselect those of the compiled twins if there are none."""
-    places = {Path(__file__).parent / name: place for place, name in enumerate(_LONG)}
-    items.sort(key=lambda item: places.get(item.path, len(places)))
+    """Run the slowest tests first. Deselect those of the compiled modules if they are not built."""
+    ranks = {Path(__file__).parent / name: rank for rank, name in enumerate(_SLOWEST)}
+    items.sort(key=lambda item: ranks.get(item.path, len(ranks)))
     if COMPILED in BUILDS:
         return
     missing = [item for item in items if _build_of(item) == COMPILED]
@@ -89,7 +87,7 @@ def _build_of(item: pytest.Item) -> str | None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _beside_the_tested_package() -> Iterator[None]:
+def _chdir_to_tested_package() -> Iterator[None]:
     """Run the tests next to the tested package, since ``python -m`` and ``-c`` import from the working directory first.
 
     Otherwise, processes would use the checkout even if the tests run against an installed package.
@@ -107,7 +105,7 @@ def seed(pytestconfig: pytest.Config) -> int:
 
 @pytest.fixture(params=[PURE, COMPILED], scope="session")
 def build(request: pytest.FixtureRequest) -> str:
-    """Run the test once for each twin."""
+    """Run the test with the pure-Python fallback and with the compiled module."""
     return str(request.param)
 
 
@@ -118,7 +116,7 @@ def frames(build: str) -> ModuleType:
 
 @pytest.fixture(scope="session")
 def schema(build: str) -> ModuleType:
-    """`zmqraft.protocol.schema`, based on one twin of `frames`."""
+    """`zmqraft.protocol.schema`, based on one build of `frames`."""
     return module_over("zmqraft.protocol.schema", "frames", build)
 
 
@@ -129,7 +127,7 @@ def log_index(build: str) -> ModuleType:
 
 @pytest.fixture(scope="session")
 def protocol(build: str) -> ModuleType:
-    """`zmqraft.protocol`, based on the twins of one build."""
+    """`zmqraft.protocol`, based on the modules of one build."""
     module = module_over("zmqraft.protocol", ("frames", "log_index"), build)
     over_frames = module_over("zmqraft.protocol.log_entry", "frames", build)
     module.LogEntry, module.EntryType = over_frames.LogEntry, over_frames.EntryType  # type: ignore[attr-defined]

@@ -3,7 +3,7 @@
     python -m chaos.client KIND --url URL... --secret SECRET --history FILE --seed N
 
 KIND selects the log or the key-value store, and the blocking or the asyncio client. Each operation gets exactly one
-line in the history. If it times out, the client either repeats it with the same request id or records its result as
+line in the history. If it times out, the client either retries it with the same request id or records its result as
 unknown.
 """
 
@@ -37,28 +37,24 @@ from zmqraft.asyncio import ZmqRaftClient as AsyncZmqRaftClient
 from zmqraft.client import ZmqRaftClient
 from zmqraft.testing.histories import Operation
 
-__all__ = ["KINDS", "main"]
-
 KINDS = ("log", "asyncio log", "store", "asyncio store")
-#: How many clients each process has.
+#: Clients per process.
 _CLIENTS = 3
-#: How long clients of the log and of the store wait between two operations, on average.
+#: The mean pause between two operations, for log clients and for store clients.
 _LOG_PAUSE_S = 0.008
 _STORE_PAUSE_S = 0.015
-#: How often an operation is tried at most.
-_TRIES = 5
-#: How many operations a connection lasts.
+#: The maximum number of attempts per operation.
+_ATTEMPTS_MAX = 5
+#: The range of operations per connection.
 _OPERATIONS = (30, 300)
-#: How long a client waits after a refusal because of the time, since the next update would be refused as well.
-_EXPIRED_S = 0.2
+#: The backoff after a rejected update, since the next one would be rejected as well.
+_BACKOFF_S = 0.2
 #: After this time, all clients use new keys. That keeps the history of each key short enough to check.
 _EPOCH_S = 4.0
 _KEYS = 3
-#: How many updates a stream has. One of three clients of the log writes streams.
+#: The range of updates per stream. One in three log clients writes streams.
 _STREAM = (10, 100)
-
-
-#: The result of an operation that may or may not have happened.
+#: The result of an operation that may or may not have taken effect.
 _UNKNOWN = object()
 
 
@@ -78,9 +74,9 @@ class Client:
         return self._operation()
 
     def store_operation(self) -> Operation:
-        """Return a read, a write or a swap of one of the current keys.
+        """Return a read, a write or a compare-and-swap of one of the current keys.
 
-        Some clients only read. They must notice by other means when a leader no longer commits anything.
+        Some clients only read. They cannot rely on failed writes to notice that a leader no longer commits anything.
         """
         key = f"{int(time.monotonic() / _EPOCH_S)}-{self.random.randrange(_KEYS)}"
         kind = 0 if self._only_reads else self.random.random()
@@ -102,7 +98,7 @@ class Client:
         return f"{self.name} {operation.request_id.hex()} ".encode().ljust(self.random.choice((60, 120, 1000)), b".")
 
     def finish(self, operation: Operation, result: Any) -> None:
-        """Record the result of an operation. With `_UNKNOWN`, it may have happened, or may still happen."""
+        """Record the result of an operation. With `_UNKNOWN`, it may have taken effect, or may still do so."""
         now = time.monotonic()
         kind, key, *values = operation.command or ("update", "")
         if result is _UNKNOWN:
@@ -140,14 +136,14 @@ class Clients:
     async def run(self) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
         runs = [self._run_store] * 3 if self._is_store else [self._run_log, self._run_log, self._run_stream]
-        tasks = [asyncio.ensure_future(self._go_on(*pair)) for pair in zip(runs, self._clients, strict=True)]
+        tasks = [asyncio.ensure_future(self._run_client(*pair)) for pair in zip(runs, self._clients, strict=True)]
         try:
             await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
 
-    async def _go_on(self, run: Callable[[Client, Any], Awaitable[None]], client: Client) -> None:
+    async def _run_client(self, run: Callable[[Client, Any], Awaitable[None]], client: Client) -> None:
         """Run a client with one connection after another."""
         classes: Any = (StoreClient, AsyncStoreClient) if self._is_store else (ZmqRaftClient, AsyncZmqRaftClient)
         while not self._stopping.is_set():
@@ -163,15 +159,15 @@ class Clients:
 
     async def _try(self, client: Client, call: Callable[[], Awaitable[Any]]) -> Any:
         """Return the result of a call, or `_UNKNOWN` if it may have failed."""
-        for number in range(1, _TRIES + 1):
+        for number in range(1, _ATTEMPTS_MAX + 1):
             try:
                 return await call()
             except RequestTimeoutError:
-                if self._stopping.is_set() or number == _TRIES or client.random.random() > 0.7:
+                if self._stopping.is_set() or number == _ATTEMPTS_MAX or client.random.random() > 0.7:
                     break
             except (RequestExpiredError, DiskFullError):
                 # The clock of a leader is wrong, or its disk is nearly full. An earlier attempt may have succeeded.
-                await asyncio.sleep(_EXPIRED_S)
+                await asyncio.sleep(_BACKOFF_S)
                 break
             except ResultForgottenError:
                 break
@@ -200,7 +196,7 @@ class Clients:
         for operation in started[done:]:
             client.finish(operation, _UNKNOWN)
         # Without this pause, there would be too many updates to check.
-        await asyncio.sleep(_EXPIRED_S + done * 0.005)
+        await asyncio.sleep(_BACKOFF_S + done * 0.005)
 
     async def _run_store(self, client: Client, connection: Any) -> None:
         operation = client.store_operation()

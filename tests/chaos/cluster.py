@@ -1,7 +1,4 @@
-"""Start, stop and watch the peers and clients of a run.
-
-If a process ends although nothing was done to it, the run fails.
-"""
+"""Start, stop and monitor the peers and clients of a run. An unexpected exit fails the run."""
 
 from __future__ import annotations
 
@@ -26,13 +23,11 @@ from zmqraft.errors import RequestError
 from zmqraft.protocol import Protocols
 from zmqraft.testing.histories import Operation
 
-__all__ = ["ChaosError", "ChaosTimeoutError", "Clients", "Cluster", "wait_until"]
-
 _POLL_S = 0.02
-#: How long to wait for the answer of a peer that may be paused, and of one that should be healthy.
-_ASK_S = 0.4
-_ASK_LONG_S = 3.0
-#: The exit status of a peer whose disk fails while it runs, and at its start.
+#: Request timeouts for a peer that may be paused, and for one that should be healthy.
+_PROBE_TIMEOUT_S = 0.4
+_REQUEST_TIMEOUT_S = 3.0
+#: The exit statuses of a peer whose disk fails at run time, and at startup.
 _FAILED = (1, 2)
 #: libfaketime also shifts the monotonic deadline of clock_nanosleep, so that time.sleep fails with EINVAL.
 _MAIN_UNDER_FAKETIME = """
@@ -43,18 +38,18 @@ runpy.run_module("zmqraft", run_name="__main__")
 
 
 class ChaosError(AssertionError):
-    """The cluster has violated a promise, or a condition did not become true in time."""
+    """The cluster violated a guarantee, or a wait timed out."""
 
 
 class ChaosTimeoutError(ChaosError):
-    """A condition did not become true in time."""
+    """A wait timed out."""
 
 
 def wait_until(condition: Callable[[], object], until: float | Callable[[], float], what: str) -> None:
-    """Wait until a condition holds. Raise ChaosTimeoutError after the time ``until`` of time.monotonic."""
+    """Wait until a condition holds. Raise ChaosTimeoutError at the deadline ``until`` (monotonic time)."""
     while not condition():
         if time.monotonic() > (until() if callable(until) else until):
-            raise ChaosTimeoutError(f"in vain: {what}")
+            raise ChaosTimeoutError(f"timed out waiting for {what}")
         time.sleep(_POLL_S)
 
 
@@ -67,7 +62,7 @@ def is_stopped(pid: int) -> bool:
 
 
 class Cluster(ProcessCluster):
-    """Peers with a key-value store, by their ids. ``environments`` loads libfaketime into some of them."""
+    """Peers with a key-value store. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
         self,
@@ -88,7 +83,7 @@ class Cluster(ProcessCluster):
         self._lock = threading.RLock()
         self._closed = False
         #: The peers that may exit now because of a disk fault, with the message that they must log.
-        self._may_end: dict[str, str] = {}
+        self._may_exit: dict[str, str] = {}
         #: A client for each machine, by its URL.
         self._clients: dict[str, ZmqRaftPeerClient] = {}
         self._pool = self.enter_context(ThreadPoolExecutor(16))
@@ -116,15 +111,12 @@ class Cluster(ProcessCluster):
                 super().launch(peer_id, "--log-level=info", prefix=self._network.prefix(peer_id), env=env)
 
     def process(self, peer_id: str) -> Process | None:
-        """Return the process of a peer, or None if it does not run.
-
-        Raise ChaosError if it has ended without a reason.
-        """
+        """Return the process of a peer, or None if it is down. Raise ChaosError if it exited unexpectedly."""
         with self._lock:
             peer = self.running.get(peer_id)
             if peer is None or peer.poll() is None:
                 return peer
-            reason = self._may_end.get(peer_id)
+            reason = self._may_exit.get(peer_id)
             if self._retire(peer_id) in _FAILED and reason is not None and peer.has_logged(reason):
                 return None
             raise ChaosError(f"peer {peer_id} exited unexpectedly: {peer}")
@@ -169,21 +161,21 @@ class Cluster(ProcessCluster):
                 raise ChaosError(f"peer {peer_id} failed to shut down: {peer}")
 
     @contextlib.contextmanager
-    def may_end(self, peer_id: str, saying: str) -> Iterator[None]:
-        """Let a peer end by itself, as after a failure of its disk, if it logs this message."""
+    def may_exit(self, peer_id: str, message: str) -> Iterator[None]:
+        """Allow a peer to exit, as after a disk failure, provided that it logs this message."""
         with self._lock:
-            if peer_id in self._may_end:
-                raise ChaosError(f"two reasons for peer {peer_id} to end")
-            self._may_end[peer_id] = saying
+            if peer_id in self._may_exit:
+                raise ChaosError(f"two faults expect peer {peer_id} to exit")
+            self._may_exit[peer_id] = message
         try:
             yield
         finally:
             with self._lock:
-                # Check the peer while it still has a reason to end.
+                # Check the peer while it is still allowed to exit.
                 try:
                     self.process(peer_id)
                 finally:
-                    del self._may_end[peer_id]
+                    del self._may_exit[peer_id]
 
     def _retire(self, peer_id: str) -> int:
         """Wait for a peer to exit, check its log, and return its exit status."""
@@ -201,7 +193,7 @@ class Cluster(ProcessCluster):
                 lines = [line for each in processes for line in (*each.log, f"--- exit status {each.poll()}")]
                 (self.directory / f"{peer_id}.log").write_text("\n".join(lines))
 
-    # --- what they say ----------------------------------------------------------------------------------------------
+    # --- peer status ------------------------------------------------------------------------------------------------
 
     def _client(self, peer_id: str) -> ZmqRaftPeerClient:
         return self._clients[self._network.direct_url(peer_id)]
@@ -209,7 +201,7 @@ class Cluster(ProcessCluster):
     def status(self, peer_id: str) -> dict[str, Any] | None:
         """Return the status of a peer, or None if it does not respond."""
         try:
-            (status,) = self._client(peer_id).request(Protocols.PEER_STATUS, timeout=_ASK_LONG_S)
+            (status,) = self._client(peer_id).request(Protocols.PEER_STATUS, timeout=_REQUEST_TIMEOUT_S)
         except RequestError:
             return None
         return status if status["id"] == peer_id else None
@@ -235,40 +227,40 @@ class Cluster(ProcessCluster):
         except ChaosError as error:
             raise ChaosError(f"{error}: {pending}") from None
 
-    def log_info(self, peer_id: str, timeout: float = _ASK_S) -> LogInfo | None:
-        """Return the log info of a peer, or None if it does not answer."""
+    def log_info(self, peer_id: str, timeout: float = _PROBE_TIMEOUT_S) -> LogInfo | None:
+        """Return the log info of a peer, or None if it does not respond."""
         try:
             return self._client(peer_id).request_log_info(timeout=timeout)
         except RequestError:
             return None
 
-    def log_infos(self, peer_ids: list[str], timeout: float = _ASK_S) -> dict[str, LogInfo | None]:
-        """Return the log infos of several peers, which are asked at the same time."""
+    def log_infos(self, peer_ids: list[str], timeout: float = _PROBE_TIMEOUT_S) -> dict[str, LogInfo | None]:
+        """Return the log infos of several peers, requested concurrently."""
         infos = self._pool.map(self.log_info, peer_ids, [timeout] * len(peer_ids))
         return dict(zip(peer_ids, infos, strict=True))
 
     def leader(self) -> str | None:
-        """Return the peer that claims to lead in the highest term, or None."""
+        """Return the leader with the highest term, or None."""
         infos = self.log_infos(self.alive())
         leaders = [(info.term, peer_id) for peer_id, info in infos.items() if info is not None and info.is_leader]
         return max(leaders)[1] if leaders else None
 
-    def wait_equal(self, least_index: int, until: float) -> int:
-        """Wait until all members have applied the same log, which reaches ``least_index``. Return its last index."""
+    def wait_equal(self, min_index: int, until: float) -> int:
+        """Wait until all members have applied the same log, up to at least ``min_index``. Return its last index."""
         seen: dict[str, LogInfo | None] = {}
 
         def are_equal() -> bool:
             nonlocal seen
             self.begin(*self.members)
-            seen = self.log_infos(self.members, _ASK_LONG_S)
+            seen = self.log_infos(self.members, _REQUEST_TIMEOUT_S)
             states = {info and (info.last_index, info.commit_index, info.last_applied) for info in seen.values()}
             state = states.pop()
-            return not states and state is not None and state[0] >= least_index and len(set(state)) == 1
+            return not states and state is not None and state[0] >= min_index and len(set(state)) == 1
 
         try:
             wait_until(are_equal, until, "equal logs")
         except ChaosError as error:
-            raise ChaosError(f"{error}, with {least_index}: {seen}") from None
+            raise ChaosError(f"{error}, with {min_index}: {seen}") from None
         info = seen[self.members[0]]
         assert info is not None
         return info.last_index
@@ -279,7 +271,7 @@ class Cluster(ProcessCluster):
 
 
 class Clients:
-    """The processes of the clients, by their kinds."""
+    """The client processes, by kind."""
 
     def __init__(self, network: Network, cluster: Cluster, seed: int) -> None:
         self._histories = {kind: cluster.directory / f"history-{kind.replace(' ', '-')}" for kind in CLIENT_KINDS}

@@ -1,7 +1,7 @@
-"""Run many chaos tests at the same time, each in its own process, and in its own namespaces if possible.
+"""Run many chaos tests concurrently, each in its own process, and in its own namespaces if possible.
 
-A run is repeated only if the machine was too slow before its first fault. When this process ends, for any reason, all
-processes of its runs end too.
+A run is retried only if the machine was too slow before its first fault. When this process exits, for any reason, all
+processes of its runs exit too.
 """
 
 from __future__ import annotations
@@ -17,32 +17,27 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from chaos.run import INVALID, OK, VIOLATION, Report, kinds_of
+from chaos.run import INVALID, OK, VIOLATION, Report, supported_kinds
 from support.namespaces import ISOLATED, missing_for_network
 from support.process import PYTHON, Process
 
-__all__ = ["BESIDE_S", "Runs", "main"]
-
-#: The longest time that a run takes in addition to its load: for the start, late faults, healing and checks.
-BESIDE_S = 400.0
+#: The maximum duration of a run beyond its workload: startup, late faults, recovery and checks.
+OVERHEAD_S = 400.0
 _ATTEMPTS = 3
-_END_S = 30.0
+_SHUTDOWN_S = 30.0
 
 
 class Runs:
-    """Make ``jobs`` runs at a time. Each gets its own directory below ``directory``.
-
-    Use it with ``with``, which ends the current runs.
-    """
+    """Execute ``jobs`` runs at a time, each in a subdirectory of ``directory``. Leaving ``with`` aborts them."""
 
     def __init__(self, directory: Path, seconds: float, *, jobs: int = 2, proxies: bool = False) -> None:
         self._directory = directory
         self._seconds = seconds
-        why = "they are asked for" if proxies else missing_for_network()
-        self._proxies = why is not None
+        reason = "requested with --proxies" if proxies else missing_for_network()
+        self._proxies = reason is not None
         #: What this machine does not support, one line each.
-        self.missing = [] if why is None else [f"the links are TCP proxies: {why}"]
-        _, missing = kinds_of(namespaces=not self._proxies)
+        self.missing = [] if reason is None else [f"the links are TCP proxies: {reason}"]
+        _, missing = supported_kinds(namespaces=not self._proxies)
         self.missing += [f"no {kind}: {reason}" for kind, reason in missing.items()]
         self._pool = ThreadPoolExecutor(jobs)
         self._running: set[Process] = set()
@@ -81,57 +76,54 @@ class Runs:
         with (directory / "output").open("wb") as output:
             with self._lock:
                 if self._closed:
-                    report.message = "it was interrupted"
+                    report.message = "interrupted"
                     return report
                 process = Process(*self._command(seed, directory), stdout=output, stderr=output, group=True)
                 self._running.add(process)
             try:
-                process.wait(self._seconds + BESIDE_S)
+                process.wait(self._seconds + OVERHEAD_S)
             except subprocess.TimeoutExpired:
-                report.message = "it did not end in time"
+                report.message = "timed out"
                 return report
             finally:
                 self._end(process)
         try:
             return Report.read(directory)
         except OSError:
-            said = (directory / "output").read_text(errors="replace")
-            report.message = f"it ended with {process.returncode}: {said[-2000:]}"
+            text = (directory / "output").read_text(errors="replace")
+            report.message = f"exit status {process.returncode}: {text[-2000:]}"
             return report
 
     def _command(self, seed: int, directory: Path) -> list[str]:
-        """Return the command of a run, which ends by itself when this process is killed.
-
-        It ends either by a signal or with the first process of its namespace.
-        """
-        program = [*PYTHON, "-m", "chaos.run", "--seed", str(seed)]
-        program += ["--seconds", str(self._seconds), "--directory", str(directory)]
+        """Return the command of a run, which exits when this process is killed."""
+        command = [*PYTHON, "-m", "chaos.run", "--seed", str(seed)]
+        command += ["--seconds", str(self._seconds), "--directory", str(directory)]
         if self._proxies:
-            return [*_obeying_parent("TERM"), *program, "--proxies"]
-        return [*_obeying_parent("KILL"), *ISOLATED, *program]
+            return [*_parent_death_signal("TERM"), *command, "--proxies"]
+        return [*_parent_death_signal("KILL"), *ISOLATED, *command]
 
     def _end(self, process: Process) -> None:
         if process.poll() is None and self._proxies:
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(_END_S)
+                process.wait(_SHUTDOWN_S)
         process.close()
         with self._lock:
             self._running.remove(process)
 
 
-def _obeying_parent(number: str) -> list[str]:
+def _parent_death_signal(number: str) -> list[str]:
     return ["setpriv", "--pdeathsig", number] if shutil.which("setpriv") else []
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument("--runs", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=30.0, help="the load of each run")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run's workload")
     parser.add_argument("--first-seed", type=int, default=1)
-    parser.add_argument("--jobs", type=int, default=2, help="runs side by side")
-    parser.add_argument("--proxies", action="store_true", help="as where nobody may make network namespaces")
-    parser.add_argument("--directory", type=Path, help="for what is left of runs that went wrong [default: a new one]")
+    parser.add_argument("--jobs", type=int, default=2, help="number of concurrent runs")
+    parser.add_argument("--proxies", action="store_true", help="use TCP proxies instead of network namespaces")
+    parser.add_argument("--directory", type=Path, help="keeps the files of failed runs [default: temporary]")
     arguments = parser.parse_args()
     directory = arguments.directory or Path(tempfile.mkdtemp(prefix="zmqraft-chaos-"))
     began = time.monotonic()

@@ -1,4 +1,4 @@
-"""Store what the clients did in files, and prepare it for the checks.
+"""Record the operations of the clients in files, and check them against the log.
 
 Times are those of CLOCK_MONOTONIC, which all processes of a machine share.
 """
@@ -19,11 +19,9 @@ from zmqraft.protocol import LogEntry
 from zmqraft.replicated.replica import MAGIC
 from zmqraft.testing.histories import HistoryError, Operation, check_key_values, check_log
 
-__all__ = ["Recorder", "check_all", "read_history"]
-
 
 class Recorder:
-    """Writes each operation to a file when it has returned or was given up. Thread-safe."""
+    """Writes each operation to a file when it has returned or was abandoned. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w", buffering=1)
@@ -41,7 +39,7 @@ class Recorder:
 
 
 def read_history(path: Path) -> list[Operation]:
-    """Return the operations in a history. An incomplete last line is left out."""
+    """Return the operations in a history. An incomplete last line is ignored."""
     return [_operation(json.loads(line)) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
 
 
@@ -57,23 +55,23 @@ def check_all(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None
     """Check that one log, and the key-value store that it produces, explains all operations. Raise HistoryError."""
     operations = list(history)
     updates = [_as_update(operation) for operation in operations if operation.request_id]
-    updates += [Operation("a peer", entry.request_id, (), -math.inf) for entry in entries if _is_of_peer(entry)]
+    updates += [Operation("a peer", entry.request_id, (), -math.inf) for entry in entries if _is_internal(entry)]
     ids = [entry.request_id if entry.is_state else None for entry in entries]
     check_log(updates, ids)
-    there = set(ids)
+    logged = set(ids)
     for operation in operations:
-        if operation.is_done and operation.request_id and operation.request_id not in there:
-            raise HistoryError(f"{operation.request_id.hex()}, {operation.command}, was acknowledged and is not there")
-    # Operations that are not in the log will never happen. If a read shows one of them, the check fails.
+        if operation.is_done and operation.request_id and operation.request_id not in logged:
+            raise HistoryError(f"{operation.request_id.hex()}, {operation.command}, is acknowledged but missing")
+    # Operations that are not in the log never take effect. If a read observes one of them, the check fails.
     check_key_values(
         operation
         for operation in operations
-        if operation.command and (operation.is_done or operation.request_id in there)
+        if operation.command and (operation.is_done or operation.request_id in logged)
     )
 
 
-def _is_of_peer(entry: LogEntry) -> bool:
-    """Return whether a peer has written the entry for its objects, and not a client. These commands have no object."""
+def _is_internal(entry: LogEntry) -> bool:
+    """Return whether the entry is an internal command of a peer. Its name has no object prefix."""
     return entry.data.startswith(MAGIC) and "." not in msgpack.unpackb(entry.data[len(MAGIC) :])[0]
 
 

@@ -1,7 +1,7 @@
 """Connect the processes of a run, through `support.namespaces` or TCP proxies, and cut the links between them.
 
 `block` cuts links in one direction each and returns the cut. Cuts may overlap: a link works again when all of its cuts
-are lifted. A cut also tells whether it has stopped any traffic.
+are lifted. A cut counts the traffic that it blocked.
 """
 
 from __future__ import annotations
@@ -13,61 +13,58 @@ from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from support.command import free_ports
-from support.namespaces import Way
+from support.namespaces import Route
 from support.process import PROXIED
 from support.tcp_proxy import Link, Links
-
-__all__ = ["CLIENTS", "Cut", "Network", "ProxyNetwork"]
 
 #: The nodes on which clients run.
 CLIENTS = ("c1", "c2")
 
 
 class Cut(Protocol):
-    """Some links that are cut."""
+    """A set of blocked links."""
 
     def stopped(self) -> int:
-        """Return how many packets, pieces or connections the cut has stopped so far."""
+        """Return how many packets, chunks or connections the cut has blocked so far."""
 
     def lift(self) -> None:
-        """Open the links again, except those that another cut still blocks."""
+        """Restore the links, except those that another cut still blocks."""
 
 
 class Network(Protocol):
     """The nodes of a run, and the links between them."""
 
     def url(self, node: str, seen_from: str | None = None) -> str:
-        """Return the url of a peer as another node knows it, by default this process, which is never cut off."""
+        """Return a peer's URL as seen from a node, by default from this process, which is never partitioned."""
 
     def direct_url(self, node: str) -> str:
-        """Return the url of the machine on which a peer runs now. It needs no resolver."""
+        """Return the URL of a peer's current machine, which needs no DNS lookup."""
 
     def prefix(self, node: str) -> list[str]:
-        """Return the start of a command line that runs a command on a node."""
+        """Return the wrapper command that runs a command on a node."""
 
-    def block(self, ways: Collection[Way]) -> Cut:
+    def block(self, routes: Collection[Route]) -> Cut:
         """Cut links."""
 
 
 class ProxyNetwork:
     """Ports on the loopback interface, and a proxy from each node to each peer.
 
-    A cut holds up the requests of a node, and the replies to them.
+    A cut stalls the requests of a node, and the responses to them.
     """
 
     def __init__(self, nodes: Sequence[str], stack: contextlib.ExitStack) -> None:
         peers = [node for node in nodes if node not in CLIENTS]
         self._ports = dict(zip(peers, free_ports(len(peers)), strict=True))
         self._links = stack.enter_context(Links())
-        self._ways = {
+        self._proxies = {
             (node, peer): self._links.open(port) for node in nodes for peer, port in self._ports.items() if peer != node
         }
         self._cuts: dict[Link, int] = defaultdict(int)
         self._lock = threading.Lock()
 
     def url(self, node: str, seen_from: str | None = None) -> str:
-        seen_through = seen_from is not None and seen_from != node
-        port = self._ways[seen_from, node].port if seen_through and seen_from is not None else self._ports[node]
+        port = self._ports[node] if seen_from in (None, node) else self._proxies[seen_from, node].port
         return f"tcp://127.0.0.1:{port}"
 
     def direct_url(self, node: str) -> str:
@@ -76,10 +73,10 @@ class ProxyNetwork:
     def prefix(self, node: str) -> list[str]:
         return [] if node in CLIENTS else ["env", *(f"{name}={value}" for name, value in PROXIED.items())]
 
-    def block(self, ways: Collection[Way]) -> _LinkCut:
-        # Nobody connects to clients, so cutting a link to a client means to hold up its own connection.
-        names = {(target, source) if target in CLIENTS else (source, target) for source, target in ways}
-        return _LinkCut(self, [self._ways[name] for name in names])
+    def block(self, routes: Collection[Route]) -> _LinkCut:
+        # Clients accept no connections, so cutting a link to a client stalls its outgoing connection.
+        names = {(target, source) if target in CLIENTS else (source, target) for source, target in routes}
+        return _LinkCut(self, [self._proxies[name] for name in names])
 
     def hold(self, link: Link) -> None:
         with self._lock:

@@ -1,4 +1,4 @@
-"""One chaos run: start a cluster and its clients, inject the faults of a seed, let the cluster heal, and check it.
+"""One chaos run: start a cluster and its clients, inject the faults of a seed, let the cluster recover, and check it.
 
     python -m chaos.run --seed N --seconds S --directory DIRECTORY [--proxies]
 
@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 
 from chaos.cluster import ChaosError, ChaosTimeoutError, Clients, Cluster, wait_until
-from chaos.faults import DISK_MIB, Clock, Faults, clock_environment, missing_for
+from chaos.faults import DISK_MIB, Clock, FaultInjector, clock_environment, missing_for
 from chaos.history import check_all
 from chaos.network import CLIENTS, Network, ProxyNetwork
 from chaos.schedule import KINDS, Fault, draw_faults, draw_size
@@ -37,12 +37,10 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import LogEntry
 from zmqraft.testing.histories import HistoryError, Operation
 
-__all__ = ["INVALID", "OK", "RATE_MIN", "VIOLATION", "Report", "kinds_of"]
-
 OK, VIOLATION, INVALID = "ok", "violation", "invalid"
 #: A run does not count if there were fewer updates per second before its first fault.
 RATE_MIN = 50.0
-_WARM_S = 3.0
+_WARMUP_S = 3.0
 _START_S = 60.0
 #: How long after the last fault the cluster may take to recover.
 _HEAL_S = 60.0
@@ -56,10 +54,10 @@ class Report:
 
     seed: int
     size: int
-    form: str
+    topology: str
     seconds: float
     outcome: str = VIOLATION
-    message: str = "it did not end"
+    message: str = "did not finish"
     rate: float = 0.0
     faults: dict[str, int] = field(default_factory=dict)
     acknowledged: int = 0
@@ -74,7 +72,7 @@ class Report:
     def __str__(self) -> str:
         faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
         return (
-            f"seed {self.seed}: {self.outcome}; {self.size} peers, {self.form}, {self.seconds:g} s; "
+            f"seed {self.seed}: {self.outcome}; {self.size} peers, {self.topology}, {self.seconds:g} s; "
             f"{self.rate:.0f} updates/s before the first fault; {sum(self.faults.values())} faults: {faults}; "
             f"{self.acknowledged} updates acknowledged, {self.unknown} operations unknown, {self.store_operations} of "
             f"the store, {self.reads} reads; {self.entries} entries, {self.terms} terms; healed in {self.healed_s:.1f}"
@@ -93,9 +91,9 @@ class _InvalidError(Exception):
     """The run does not count."""
 
 
-def kinds_of(*, namespaces: bool) -> tuple[list[str], dict[str, str]]:
-    """Return the kinds of faults that are possible here, and why the others are not."""
-    missing = {kind: why for kind in KINDS if (why := missing_for(kind, namespaces=namespaces)) is not None}
+def supported_kinds(*, namespaces: bool) -> tuple[list[str], dict[str, str]]:
+    """Return the kinds of faults that this machine supports, and reason it does not support the others."""
+    missing = {kind: reason for kind in KINDS if (reason := missing_for(kind, namespaces=namespaces)) is not None}
     return [kind for kind in KINDS if kind not in missing], missing
 
 
@@ -106,19 +104,19 @@ class Run:
         self, seed: int, seconds: float, directory: Path, stack: contextlib.ExitStack, *, proxies: bool
     ) -> None:
         self.report = Report(seed, draw_size(seed), "proxies" if proxies else "namespaces", seconds)
-        kinds, _ = kinds_of(namespaces=not proxies)
-        self._faults = draw_faults(seed, seconds - _WARM_S - _TAIL_S, kinds)
+        kinds, _ = supported_kinds(namespaces=not proxies)
+        self._faults = draw_faults(seed, seconds - _WARMUP_S - _TAIL_S, kinds)
         self._directory = directory
         self._stack = stack
         self._began = time.monotonic()
         self._timeline = stack.enter_context((directory / "timeline").open("w", buffering=1))
         self._failed = threading.Event()
         self._errors: list[BaseException] = []
-        self._counting = threading.Lock()
-        self._own: list[Operation] = []
+        self._report_lock = threading.Lock()
+        self._own_operations: list[Operation] = []
 
         members = [str(number) for number in range(1, self.report.size + 1)]
-        changes = sum(fault.kind in ("change of members", "edited peer list") for fault in self._faults)
+        changes = sum(fault.kind in ("membership change", "edited peer list") for fault in self._faults)
         spares = [str(self.report.size + number) for number in range(1, changes + 1)]
         nodes = [*members, *spares, *CLIENTS]
         self._network: Network = (
@@ -142,10 +140,10 @@ class Run:
         except ChaosTimeoutError as error:
             raise _InvalidError(f"0 updates/s before the first fault: {error}") from None
         self._clients = Clients(self._network, self._cluster, seed)
-        self._all = Faults(self._cluster, self._clients, self._network, disks, clocks, self._say)
-        self._say(f"{self.report.size} peers, {len(self._faults)} faults")
+        self._injector = FaultInjector(self._cluster, self._clients, self._network, disks, clocks, self._record)
+        self._record(f"{self.report.size} peers, {len(self._faults)} faults")
         for fault in self._faults:
-            self._say(f"drawn: {fault}")
+            self._record(f"scheduled: {fault}")
 
     def _mount(self, victim: str) -> Path:
         """Mount a disk as the data directory of a peer. Keep a copy of its content if the run fails."""
@@ -162,34 +160,34 @@ class Run:
     def _victims(self, kind: str) -> set[str]:
         return {fault.victim for fault in self._faults if fault.kind == kind and fault.victim is not None}
 
-    def _say(self, text: str) -> None:
+    def _record(self, text: str) -> None:
         self._timeline.write(f"{time.monotonic() - self._began:8.3f} {text}\n")
 
     def run(self) -> None:
         """Run from the first update to the result. Raise ChaosError, HistoryError or _InvalidError."""
         self._warm_up()
-        self._bring_about()
+        self._inject_faults()
         entries = self._heal()
-        self._judge(entries)
+        self._verify(entries)
 
     def _warm_up(self) -> None:
         wait_until(self._clients.history, time.monotonic() + _START_S, "a first update")
         began, before = time.monotonic(), len(_updates(self._clients.history()))
-        time.sleep(_WARM_S)
+        time.sleep(_WARMUP_S)
         self._clients.check()
         done = len(_updates(self._clients.history())) - before
         self.report.rate = done / (time.monotonic() - began)
-        self._say(f"{self.report.rate:.0f} updates/s")
+        self._record(f"{self.report.rate:.0f} updates/s")
         if self.report.rate < RATE_MIN:
             raise _InvalidError(f"{self.report.rate:.0f} updates/s before the first fault, not {RATE_MIN:.0f}")
 
-    def _bring_about(self) -> None:
+    def _inject_faults(self) -> None:
         began = time.monotonic()
         for _, storm in itertools.groupby(self._faults, lambda fault: fault.storm):
             faults = list(storm)
             lanes = {fault.lane: [other for other in faults if other.lane == fault.lane] for fault in faults}
             threads = [
-                threading.Thread(target=self._one_lane, args=(lane, began), name=f"lane {number}", daemon=True)
+                threading.Thread(target=self._run_lane, args=(lane, began), name=f"lane {number}", daemon=True)
                 for number, lane in lanes.items()
             ]
             for thread in threads:
@@ -200,59 +198,59 @@ class Run:
                 time.sleep(0.05)
             if self._errors:
                 raise self._errors[0]
-            # If this storm took longer than planned, the next ones are later too, so that the calm stays as long.
+            # If this storm took longer than planned, delay the next ones, to preserve the quiet period.
             planned = began + max(fault.at + fault.duration for fault in faults)
             began += max(0.0, time.monotonic() - planned)
 
-    def _one_lane(self, faults: Sequence[Fault], began: float) -> None:
+    def _run_lane(self, faults: Sequence[Fault], began: float) -> None:
         for fault in faults:
             if self._failed.wait(max(0.0, began + fault.at - time.monotonic())):
                 return
             try:
-                self._all.bring_about(fault)
+                self._injector.inject(fault)
             except BaseException as error:
-                self._say(f"{fault}: {error!r}")
+                self._record(f"{fault}: {error!r}")
                 self._errors.append(ChaosError(f"{fault}: {error}"))
                 self._failed.set()
                 return
-            with self._counting:
+            with self._report_lock:
                 self.report.faults[fault.kind] = self.report.faults.get(fault.kind, 0) + 1
 
     def _heal(self) -> dict[str, list[LogEntry]]:
         """Wait until the cluster commits an entry and all members have the same log. Return the logs of all members."""
         began = time.monotonic()
-        self._say("all faults are over")
+        self._record("all faults are over")
         self._cluster.begin(*self._cluster.members)
         with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
             operation = Operation("operator", new_request_id(), (), time.monotonic())
-            self._own.append(operation)
+            self._own_operations.append(operation)
             index = client.request_update(operation.request_id, b"healed", timeout=began + _HEAL_S - time.monotonic())
             operation.finish(time.monotonic(), index)
-            self._say(f"commit {index}")
+            self._record(f"commit {index}")
         time.sleep(_TAIL_S)
         self._clients.stop()
         self._cluster.wait_admitted(began + _HEAL_S)
         last = self._cluster.wait_equal(index, began + _HEAL_S)
         self.report.healed_s = time.monotonic() - began - _TAIL_S
-        self._say(f"all have {last}")
+        self._record(f"all peers applied {last}")
         self._cluster.stop_all()
         logs = {peer_id: self._cluster.entries(peer_id) for peer_id in self._cluster.with_data()}
         first, *others = self._cluster.members
         for peer_id in self._cluster.members:
             if len(logs[peer_id]) < last:
-                raise ChaosError(f"peer {peer_id} has {len(logs[peer_id])} entries, after it had {last}")
+                raise ChaosError(f"peer {peer_id} has {len(logs[peer_id])} entries, but had applied {last}")
         for other in others:
-            for mine, its in zip(logs[first][:last], logs[other][:last], strict=True):
-                if mine != its:
-                    raise ChaosError(f"peers {first} and {other} differ at index {mine.index}: {mine!r}, {its!r}")
+            for entry, other_entry in zip(logs[first][:last], logs[other][:last], strict=True):
+                if entry != other_entry:
+                    raise ChaosError(f"peers {first} and {other} differ: {entry!r}, {other_entry!r}")
         for peer_id, log in logs.items():
             _check_matching(first, logs[first], peer_id, log)
         return {peer_id: log[:last] for peer_id, log in logs.items() if peer_id in self._cluster.members}
 
-    def _judge(self, logs: dict[str, list[LogEntry]]) -> None:
+    def _verify(self, logs: dict[str, list[LogEntry]]) -> None:
         began = time.monotonic()
         entries = logs[self._cluster.members[0]]
-        history = self._clients.history() + self._own
+        history = self._clients.history() + self._own_operations
         report = self.report
         report.acknowledged = len(_updates(history))
         report.unknown = sum(not operation.is_done for operation in history)
@@ -263,7 +261,7 @@ class Run:
         check_all(history, entries)
         counts = Counter(fault.kind for fault in self._faults)
         if counts != Counter(report.faults):
-            raise ChaosError(f"not all faults were brought about: {report.faults}, not {dict(counts)}")
+            raise ChaosError(f"not all faults were injected: {report.faults}, not {dict(counts)}")
         report.checked_s = time.monotonic() - began
 
 
@@ -274,22 +272,22 @@ def _updates(history: Sequence[Operation]) -> list[Operation]:
 def _check_matching(first: str, log: list[LogEntry], second: str, other: list[LogEntry]) -> None:
     """Check the Log Matching property (section 5.3).
 
-    If two logs have an entry with the same index and term, they are equal up to there.
+    If two logs have an entry with the same index and term, they are identical up to that index.
     """
-    for place in range(min(len(log), len(other)) - 1, -1, -1):
-        if log[place].term == other[place].term:
-            if log[: place + 1] != other[: place + 1]:
+    for position in range(min(len(log), len(other)) - 1, -1, -1):
+        if log[position].term == other[position].term:
+            if log[: position + 1] != other[: position + 1]:
                 raise ChaosError(
-                    f"peers {first} and {second} have the same term at index {place + 1}, but differ below"
+                    f"peers {first} and {second} have the same term at index {position + 1}, but differ below"
                 )
             return
 
 
 @contextlib.contextmanager
-def _ended_by_signal() -> Iterator[None]:
-    """At SIGTERM, leave this context once, and then kill all remaining processes of the run.
+def _cleanup_on_sigterm() -> Iterator[None]:
+    """On SIGTERM, leave this context once, and then kill all remaining processes of the run.
 
-    The signal may arrive while a process is being started that is not known yet. If the parent ends, it arrives once
+    The signal may arrive while a process is starting but not registered yet. If the parent exits, it arrives once
     for each of the parent's threads.
     """
     if os.getpgrp() != os.getpid():
@@ -318,7 +316,7 @@ def main() -> None:
     parser.add_argument("--proxies", action="store_true")
     arguments = parser.parse_args()
     report = Report(arguments.seed, draw_size(arguments.seed), "", arguments.seconds)
-    with _ended_by_signal(), contextlib.ExitStack() as stack:
+    with _cleanup_on_sigterm(), contextlib.ExitStack() as stack:
         try:
             run = Run(arguments.seed, arguments.seconds, arguments.directory, stack, proxies=arguments.proxies)
             report = run.report

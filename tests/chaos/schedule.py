@@ -1,8 +1,8 @@
-"""Draw the faults of a run, and their times, from its seed.
+"""Generate the faults of a run, and their times, from its seed.
 
-Faults come in storms, with two or three at a time: each storm has that many lanes, and the faults of a lane follow one
-another. Each storm is followed by a calm, in which the cluster must make progress. The same seed, length and kinds give
-the same faults.
+FaultInjector come in storms of two or three at a time: each storm has that many lanes, and the faults of a lane run in
+sequence. Each storm is followed by a quiet period, in which the cluster must make progress. The same seed, duration
+and kinds give the same faults.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ import itertools
 from collections.abc import Collection
 from dataclasses import dataclass
 from random import Random
-
-__all__ = ["KINDS", "Fault", "draw_faults", "draw_size"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +37,8 @@ class Fault:
 #: The weight of each kind, and the range of its duration.
 KINDS: dict[str, tuple[float, float, float]] = {
     "kill": (3, 0.3, 4),
-    "kill of a minority": (2, 0.3, 4),
-    "kill of all": (1, 0.3, 2),
+    "minority kill": (2, 0.3, 4),
+    "cluster kill": (1, 0.3, 2),
     "pause": (3, 0.3, 20),
     "partition": (5, 0.4, 8),
     "slow disk": (2, 0.5, 6),
@@ -48,8 +46,8 @@ KINDS: dict[str, tuple[float, float, float]] = {
     "full disk": (1.5, 0.5, 4),
     "missing log": (1.5, 0.5, 4),
     "clock step": (2, 1.5, 8),
-    "change of members": (2.5, 0.3, 4),
-    "hanging client": (2, 0.3, 8),
+    "membership change": (2.5, 0.3, 4),
+    "paused client": (2, 0.3, 8),
     "wiped disk": (1.5, 0.3, 4),
     "edited peer list": (1, 1, 4),
     "swapped addresses": (1.5, 1, 8),
@@ -60,9 +58,9 @@ KINDS: dict[str, tuple[float, float, float]] = {
 #: Kinds whose victim is chosen before the start.
 _PREPARED = ("full disk", "clock step")
 _STORM_S = (2.0, 22.0)
-_CALM_S = (2.0, 4.0)
+_QUIET_S = (2.0, 4.0)
 #: The first faults of a storm start within this time. That is shorter than any fault, so they overlap.
-_GUST_S = 0.25
+_JITTER_S = 0.25
 _SHORTEST_S = 0.3
 
 
@@ -74,30 +72,30 @@ def draw_size(seed: int) -> int:
 def draw_faults(seed: int, seconds: float, kinds: Collection[str]) -> list[Fault]:
     """Return the faults of a seed, sorted by their start. All are over after ``seconds``."""
     random = Random(f"{seed} faults")
-    # Some runs have many faults of a kind, and others have hardly any.
+    # Vary the weights between runs (swarm testing).
     weights = {kind: KINDS[kind][0] * random.choice((0.3, 1, 3)) for kind in KINDS if kind in kinds}
     prepared = {kind: str(random.randint(1, draw_size(seed))) for kind in _PREPARED}
     faults: list[Fault] = []
     start = 0.0
     for storm in itertools.count():
-        if seconds - start < 2 * _SHORTEST_S + _GUST_S:
+        if seconds - start < 2 * _SHORTEST_S + _JITTER_S:
             break
-        end = min(start + _between(random, *_STORM_S), seconds)
+        end = min(start + log_uniform(random, *_STORM_S), seconds)
         for lane in range(random.choice((2, 2, 3))):
-            at = start + random.uniform(0, _GUST_S)
+            at = start + random.uniform(0, _JITTER_S)
             while end - at >= _SHORTEST_S:
                 kind = random.choices(list(weights), list(weights.values()))[0]
                 _, shortest, longest = KINDS[kind]
-                duration = _between(random, shortest, longest)
-                if at + duration > end - _GUST_S - _SHORTEST_S:
-                    # There is no time for another fault. Extend this one to the end, so that no fault is alone there.
+                duration = log_uniform(random, shortest, longest)
+                if at + duration > end - _JITTER_S - _SHORTEST_S:
+                    # There is no time for another fault. Extend this one to the end, so that faults always overlap.
                     duration = end - at
                 faults.append(Fault(storm, lane, kind, at, duration, random.randrange(1 << 30), prepared.get(kind)))
-                at += duration + random.uniform(0, _GUST_S)
-        start = end + random.uniform(*_CALM_S)
+                at += duration + random.uniform(0, _JITTER_S)
+        start = end + random.uniform(*_QUIET_S)
     return sorted(faults, key=lambda fault: (fault.storm, fault.at, fault.number))
 
 
-def _between(random: Random, low: float, high: float) -> float:
-    """Return a random number. Most are close to ``low``."""
+def log_uniform(random: Random, low: float, high: float) -> float:
+    """Return a log-uniform random number."""
     return float(low * (high / low) ** random.random())

@@ -1,4 +1,4 @@
-"""Real clusters of 3 and 5 peers keep their promises to their clients under random faults.
+"""Real clusters of 3 and 5 peers uphold their guarantees under random faults.
 
     pytest tests/chaos --seed 7                         # 5 runs of 30 s, with the seeds from 7 on
     python -m tests.chaos --runs 100 --seconds 120 --first-seed 7
@@ -15,7 +15,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from chaos.command import BESIDE_S, Runs
+from chaos.command import OVERHEAD_S, Runs
 from chaos.run import INVALID, OK, Report
 
 RUNS = int(os.environ.get("ZMQRAFT_CHAOS_RUNS", "5"))
@@ -32,7 +32,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def reports(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory, seed: int
 ) -> Iterator[dict[int, Future[Report]]]:
-    """All runs, by their seeds. Several run at a time, and each test waits for its own."""
+    """The reports of all runs, by seed. Several run at a time, and each test waits for its own."""
     with Runs(tmp_path_factory.mktemp("chaos"), SECONDS) as runs:
         reporter = pytestconfig.pluginmanager.get_plugin("terminalreporter")
         for line in runs.missing:
@@ -41,8 +41,8 @@ def reports(
         yield runs.start(range(seed, seed + RUNS))
 
 
-@pytest.mark.timeout(3 * (SECONDS + BESIDE_S))
-def test_nothing_is_lost_and_no_read_is_stale(reports: dict[int, Future[Report]], run_seed: int) -> None:
+@pytest.mark.timeout(3 * (SECONDS + OVERHEAD_S))
+def test_no_lost_updates_or_stale_reads(reports: dict[int, Future[Report]], run_seed: int) -> None:
     """Every acknowledged update is in the log exactly once, and the order respects real time.
 
     Reads are linearizable. Soon after the last fault, all peers have the same log.

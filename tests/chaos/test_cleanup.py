@@ -15,7 +15,7 @@ from support.namespaces import missing_for_network
 from support.process import Process
 
 CODE = "import sys; from chaos.command import main; sys.exit(main())"
-#: Ends a run just after its second client has started, before the run knows about it, and again during the cleanup.
+#: Interrupts a run after its second client has started but before it is registered, and again during the cleanup.
 INTERRUPTED = """
 import os, signal, subprocess
 from chaos.run import main
@@ -43,23 +43,23 @@ def processes_of(directory: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-@pytest.mark.parametrize("form", [[], ["--proxies"]], ids=["namespaces", "proxies"])
-def test_no_process_and_no_mount_is_left(tmp_path: Path, form: list[str], number: signal.Signals) -> None:
-    command = [sys.executable, "-c", CODE, "--runs", "3", "--seconds", "30", "--directory", str(tmp_path), *form]
+@pytest.mark.parametrize("topology", [[], ["--proxies"]], ids=["namespaces", "proxies"])
+def test_leaves_no_processes_or_mounts(tmp_path: Path, topology: list[str], number: signal.Signals) -> None:
+    command = [sys.executable, "-c", CODE, "--runs", "3", "--seconds", "30", "--directory", str(tmp_path), *topology]
     with Process(*command) as process:
         # Wait for the peers and clients of two runs.
         wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
         assert sum("kv run" in each for each in processes_of(tmp_path)) >= 6
         process.send_signal(number)
         process.wait(WAIT_TIMEOUT_S)
-    wait_for(lambda: not processes_of(tmp_path), "the end of all")
-    if form == [] and missing_for_network() is None:
-        wait_for(lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the end of the mounts")
+    wait_for(lambda: not processes_of(tmp_path), "all processes to exit")
+    if topology == [] and missing_for_network() is None:
+        wait_for(lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the mounts to disappear")
 
 
-def test_a_run_that_is_asked_to_end_while_it_starts_a_process(tmp_path: Path) -> None:
+def test_sigterm_during_process_start(tmp_path: Path) -> None:
     arguments = ["--seed", "1", "--seconds", "30", "--directory", str(tmp_path), "--proxies"]
     with Process(sys.executable, "-c", INTERRUPTED, *arguments) as process:
         assert process.wait(WAIT_TIMEOUT_S) != 0
-    wait_for(lambda: not processes_of(tmp_path), "the end of all")
+    wait_for(lambda: not processes_of(tmp_path), "all processes to exit")
     assert Report.read(tmp_path).outcome == VIOLATION

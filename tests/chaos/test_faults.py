@@ -1,4 +1,4 @@
-"""A disk is slow only as long as its fault lasts, and whatever happens to the process in between."""
+"""The slow disk fault ends cleanly, even if the process is killed during it."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ for number in range(3):
 
 @pytest.mark.skipif(missing_for("slow disk", namespaces=True) is not None, reason="strace cannot attach")
 @pytest.mark.parametrize("is_killed", [True, False])
-def test_a_process_is_free_after_slow_syncs(tmp_path: Path, is_killed: bool) -> None:
-    """strace would keep a process that is killed during a slow sync, even if strace itself is asked to end."""
+def test_tracer_releases_process(tmp_path: Path, is_killed: bool) -> None:
+    """strace would hold on to a process that is killed during a slow sync, even after SIGTERM."""
     file, output = tmp_path / "file-0", tmp_path / "strace"
     options = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=50ms"]
     for _ in range(10):

@@ -1,4 +1,4 @@
-"""Histories survive being written and read, and a log that contradicts them is reported."""
+"""Histories round-trip through files, and a log that contradicts them is reported."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from zmqraft.replicated.replica import MAGIC
 from zmqraft.testing.histories import HistoryError, Operation
 
 
-def an_id(number: int) -> bytes:
+def request_id(number: int) -> bytes:
     return number.to_bytes(12, "big")
 
 
 def log_of(*numbers: int) -> list[LogEntry]:
-    return [LogEntry(index, 1, EntryType.STATE, an_id(number), b"") for index, number in enumerate(numbers, 1)]
+    return [LogEntry(index, 1, EntryType.STATE, request_id(number), b"") for index, number in enumerate(numbers, 1)]
 
 
 def put(number: int, value: str, called_at: float, returned_at: float | None = None, index: int = 0) -> Operation:
-    operation = Operation("writer", an_id(number), ("put", "key", value), called_at)
+    operation = Operation("writer", request_id(number), ("put", "key", value), called_at)
     if returned_at is not None:
         operation.finish(returned_at, index)
     return operation
@@ -32,7 +32,7 @@ def get(value: str | None, called_at: float, returned_at: float) -> Operation:
     return Operation("reader", b"", ("get", "key"), called_at, returned_at, None, value)
 
 
-def test_what_was_recorded_is_read(tmp_path: Path) -> None:
+def test_round_trip(tmp_path: Path) -> None:
     operations = [put(1, "a", 1.0, 2.0, 1), put(2, "b", 3.0), get("a", 4.0, 5.5)]
     recorder = Recorder(tmp_path / "history")
     for operation in operations:
@@ -43,12 +43,12 @@ def test_what_was_recorded_is_read(tmp_path: Path) -> None:
     recorder.close()
 
 
-def test_what_one_log_explains() -> None:
+def test_accepts_consistent_history() -> None:
     check_all([put(1, "a", 1, 2, 1), put(2, "b", 3), get("a", 4, 5), get("b", 6, 7), put(3, "c", 8)], log_of(1, 2))
 
 
-def test_entries_of_the_peers_are_in_the_log_once() -> None:
-    own = LogEntry(2, 1, EntryType.STATE, an_id(7), MAGIC + msgpack.packb(["clock", 0, b"", {}]))
+def test_internal_entries_occur_once() -> None:
+    own = LogEntry(2, 1, EntryType.STATE, request_id(7), MAGIC + msgpack.packb(["clock", 0, b"", {}]))
     check_all([put(1, "a", 1, 2, 1)], [*log_of(1), own])
     with pytest.raises(HistoryError, match="twice"):
         check_all([put(1, "a", 1, 2, 1)], [*log_of(1), own, own])
@@ -65,13 +65,13 @@ def test_entries_of_the_peers_are_in_the_log_once() -> None:
         ([put(1, "a", 1)], log_of(1, 1), "twice"),
         ([put(1, "a", 1, 2, 2), put(2, "b", 3, 4, 1)], log_of(2, 1), "called later"),
         (
-            [Operation("swapper", an_id(1), ("cas", "key", None, "a"), 1, 2, None, True)],
+            [Operation("swapper", request_id(1), ("cas", "key", None, "a"), 1, 2, None, True)],
             log_of(),
-            "was acknowledged and is not there",
+            "is acknowledged but missing",
         ),
     ],
     ids=["stale", "never written", "lost", "twice", "out of order", "lost swap"],
 )
-def test_what_it_does_not(history: list[Operation], log: list[LogEntry], message: str) -> None:
+def test_rejects_inconsistent_history(history: list[Operation], log: list[LogEntry], message: str) -> None:
     with pytest.raises(HistoryError, match=message):
         check_all(history, log)

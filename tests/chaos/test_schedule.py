@@ -1,4 +1,4 @@
-"""The faults that a seed draws."""
+"""Fault schedules and partitions."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from chaos.network import CLIENTS
 from chaos.schedule import KINDS, draw_faults, draw_size
 
 
-def test_a_seed_fixes_it() -> None:
+def test_schedule_is_deterministic() -> None:
     assert draw_faults(7, 120, KINDS) == draw_faults(7, 120, KINDS) != draw_faults(8, 120, KINDS)
 
 
-def test_every_kind_is_drawn_and_only_what_there_is() -> None:
+def test_draws_exactly_the_supported_kinds() -> None:
     counts = Counter(fault.kind for seed in range(50) for fault in draw_faults(seed, 30, KINDS))
     assert set(counts) == set(KINDS)
     assert {fault.kind for seed in range(50) for fault in draw_faults(seed, 30, ["kill", "pause"])} == {"kill", "pause"}
 
 
 @pytest.mark.parametrize("seconds", [10, 26, 116])
-def test_faults_come_two_at_a_time_at_least(seconds: float) -> None:
+def test_faults_overlap(seconds: float) -> None:
     for seed in range(100):
         faults = draw_faults(seed, seconds, KINDS)
         assert len(faults) >= 2
@@ -37,18 +37,27 @@ def test_faults_come_two_at_a_time_at_least(seconds: float) -> None:
             ), (seed, fault)
 
 
-def test_clusters_have_three_peers_or_five() -> None:
+def test_cluster_size_is_three_or_five() -> None:
     assert Counter(draw_size(seed) for seed in range(10)) == {3: 5, 5: 5}
 
 
 @pytest.mark.parametrize("size", [3, 4, 5])
-def test_partitions_have_all_shapes_and_cut_something_that_the_leader_would_say_or_hear(size: int) -> None:
+def test_partitions_cover_all_shapes(size: int) -> None:
     peers = [str(number) for number in range(1, size + 1)]
     shapes = set()
     for number in range(300):
-        words, ways = partition(Random(number), peers, "1")
-        shapes.add(words.split(":")[0])
-        assert ways
-        assert all(source != target and {source, target} <= {*peers, *CLIENTS} for source, target in ways)
-    wanted = {"one away", "half", "bridge", "deaf", "mute", "one way", "all apart", "clients away"}
-    assert shapes == (wanted | {"ring"} if size > 3 else wanted)
+        description, routes = partition(Random(number), peers, "1")
+        shapes.add(description.split(":")[0])
+        assert routes
+        assert all(source != target and {source, target} <= {*peers, *CLIENTS} for source, target in routes)
+    expected = {
+        "isolated peer",
+        "half",
+        "bridge",
+        "no inbound",
+        "no outbound",
+        "one way",
+        "all isolated",
+        "isolated clients",
+    }
+    assert shapes == (expected | {"ring"} if size > 3 else expected)

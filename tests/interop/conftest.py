@@ -19,12 +19,12 @@ _missing = pytest.StashKey[str]()
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect these tests if zmq-raft cannot run."""
-    ours = [item for item in items if HERE in item.path.parents]
-    missing = missing_for_node() if ours else None
+    tests = [item for item in items if HERE in item.path.parents]
+    missing = missing_for_node() if tests else None
     if missing is not None:
         config.stash[_missing] = missing
-        config.hook.pytest_deselected(items=ours)
-        items[:] = [item for item in items if item not in ours]
+        config.hook.pytest_deselected(items=tests)
+        items[:] = [item for item in items if item not in tests]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -1,4 +1,4 @@
-"""docs/from-zmq-raft.md names every public class of zmq-raft with its members, and its program runs on both sides."""
+"""docs/from-zmq-raft.md lists every public class and member of zmq-raft, and its example runs on both sides."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from support.process import Process
 from support.zmq_raft_page import PAGE, code_in, read_tables
 
 
-def test_no_class_or_member_is_missing() -> None:
-    with NodeProcess("classes.js") as program:
-        classes: dict[str, list[str]] = program.call("classes")
+def test_docs_list_all_classes_and_members() -> None:
+    with NodeProcess("classes.js") as node:
+        classes: dict[str, list[str]] = node.call("classes")
     assert "client.ZmqRaftClient" in classes
     tables = [{code for left, _ in table for code in code_in(left)} for table in read_tables()]
     missing = {}
@@ -25,14 +25,14 @@ def test_no_class_or_member_is_missing() -> None:
     assert missing == {}
 
 
-def test_the_program_runs_on_both_sides_at_once(tmp_path: Path) -> None:
-    """One peer runs the program for Node.js, and two run the one in Python."""
+def test_example_runs_in_mixed_cluster(tmp_path: Path) -> None:
+    """One peer runs the Node.js version, and two run the Python version."""
     page = PAGE.read_text(encoding="utf-8")
     for port, free in zip(("8047", "8147", "8247"), free_ports(3), strict=True):
         page = page.replace(port, str(free))
     for language, name in (("js", "votes.js"), ("python", "votes.py")):
-        (program,) = re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-        (tmp_path / name).write_text(program, encoding="utf-8")
+        (source,) = re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+        (tmp_path / name).write_text(source, encoding="utf-8")
     with (
         Process("node", "votes.js", "a", cwd=tmp_path) as a,
         Process(sys.executable, "votes.py", "b", cwd=tmp_path) as b,

@@ -1,10 +1,11 @@
-"""The clients of zmqraft and zmq-raft get the same answers from the peers of both."""
+"""The clients of zmqraft and zmq-raft get the same responses from the peers of both."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -20,32 +21,24 @@ from zmqraft.server import FileLog, RaftPersistence
 from zmqraft.testing.entries import batch_of, make_entry
 
 CROSSED = [(PYTHON, NODE), (NODE, PYTHON)]
-Client = ZmqRaftClient | NodeClient
 
 
-class Served:
+class Served(NamedTuple):
     """A cluster of one kind, and a client of the other kind."""
 
-    def __init__(self, cluster: MixedCluster, client: Client) -> None:
-        self.cluster = cluster
-        self.client = client
+    cluster: MixedCluster
+    client: ZmqRaftClient | NodeClient
 
-    @contextlib.contextmanager
-    def peer_client(self, peer_id: str) -> Iterator[ZmqRaftPeerClient | NodeClient]:
-        """Yield a client of one peer, of the same kind as the other client."""
-        url = self.cluster.urls[peer_id]
+    def peer_client(self, peer_id: str) -> ZmqRaftPeerClient | NodeClient:
+        """Return a client of one peer, of the same kind as `client`."""
         if isinstance(self.client, NodeClient):
-            with NodeClient([url], kind="subscriber") as client:
-                yield client
-        else:
-            with ZmqRaftPeerClient(url, secret=SECRET, timeout=60) as peer_client:
-                yield peer_client
+            return NodeClient([self.cluster.urls[peer_id]], kind="subscriber")
+        return self.cluster.peer_client(peer_id)
 
 
 @contextlib.contextmanager
 def serving(cluster: MixedCluster, kind: str) -> Iterator[Served]:
-    with cluster:
-        client = cluster.enter_context(NodeClient(cluster.endpoints)) if kind == NODE else cluster.client()
+    with cluster, NodeClient(cluster.endpoints) if kind == NODE else cluster.client() as client:
         yield Served(cluster, client)
         cluster.stop()
 
@@ -77,14 +70,14 @@ def test_log_info(served: Served) -> None:
     assert leader.is_leader
     assert leader == infos[str(leader.leader_id)]
     assert (leader.first_index, leader.last_applied, leader.commit_index, leader.last_index) == (1, index, index, index)
-    # All ids are remembered. But our log begins with a checkpoint, which has none.
+    # No request id has expired, but a zmqraft log begins with a checkpoint, which has none.
     assert (leader.snapshot_size, leader.prune_index) == (0, int(served.cluster.kinds["1"] == PYTHON))
     for peer_id, expected in infos.items():
         with served.peer_client(peer_id) as client:
             assert client.request_log_info() == expected
 
 
-def test_updates_and_repeated_ids(served: Served) -> None:
+def test_updates_are_deduplicated(served: Served) -> None:
     updates = [(new_request_id(), b"update %d" % number) for number in range(200)]
     indexes = list(served.client.request_updates(updates, 32))
     assert len(set(indexes)) == len(updates)
@@ -118,7 +111,7 @@ def test_expired_ids(served: Served) -> None:
         assert served.client.request_update(shifted, b"data") == index
 
 
-def test_entries_with_a_count(served: Served) -> None:
+def test_entries_with_count(served: Served) -> None:
     updates = [(new_request_id(), bytes([number]) * 5000) for number in range(100)]
     indexes = sorted(served.client.request_updates(updates, 16))
     everything = read_from(served, 0)
@@ -128,8 +121,8 @@ def test_entries_with_a_count(served: Served) -> None:
         assert found == everything[previous : previous + count]
 
 
-def test_entries_stopped(served: Served) -> None:
-    """A client that has enough entries stops the stream, and can send other requests at once."""
+def test_entries_canceled(served: Served) -> None:
+    """A client that has enough entries stops the stream, and can send other requests immediately."""
     updates = [(new_request_id(), bytes([number]) * 20_000) for number in range(60)]
     indexes = list(served.client.request_updates(updates, 16))
     first = min(indexes) - 1
@@ -147,7 +140,7 @@ def test_entries_stopped(served: Served) -> None:
     assert served.client.request_config().is_leader
 
 
-def test_entries_by_the_stream(served: Served) -> None:
+def test_entry_stream(served: Served) -> None:
     """The streams of zmq-raft sometimes stall if large entries follow small ones, even with its own peers."""
     updates = [(new_request_id(), bytes([number])) for number in range(200)]
     indexes = list(served.client.request_updates(updates, 16))
@@ -167,8 +160,8 @@ def test_broadcast_url(served: Served) -> None:
 
 
 @pytest.mark.parametrize("kinds", [NODE, PYTHON])
-def test_linearizable_reads_are_never_had_in_another_way(tmp_path: Path, kinds: str) -> None:
-    """A leader of zmq-raft cannot confirm that it still leads, and ours can."""
+def test_linearizable_reads_have_no_unsafe_fallback(tmp_path: Path, kinds: str) -> None:
+    """Only a zmqraft leader can confirm its leadership."""
     with MixedCluster(tmp_path, kinds) as cluster, cluster.client() as client:
         index = client.request_update(None, b"data")
         for _ in range(2):
@@ -210,7 +203,7 @@ def write_compacted_log(data: Path) -> list[LogEntry]:
 
 
 @pytest.mark.parametrize(("peers", "client"), CROSSED)
-def test_a_snapshot_in_chunks_then_entries(tmp_path: Path, peers: str, client: str) -> None:
+def test_snapshot_chunks_precede_entries(tmp_path: Path, peers: str, client: str) -> None:
     cluster = MixedCluster(tmp_path, peers)
     entries = write_compacted_log(cluster.data("1"))
     state_path = cluster.data("1") / "raft.pers"
@@ -230,7 +223,7 @@ def test_a_snapshot_in_chunks_then_entries(tmp_path: Path, peers: str, client: s
         assert list(served.client.request_entries(SNAPSHOT_INDEX)) == found
         assert list(served.client.request_entries(SNAPSHOT_INDEX + 5, count=3)) == found[5:8]
 
-        # Start in the middle of the snapshot. zmq-raft does not answer requests that start at its end.
+        # Start in the middle of the snapshot. zmq-raft does not respond to requests that start at its end.
         for offset in (100_001, len(SNAPSHOT) - 1):
             items = list(served.client.request_entries(0, snapshot_offset=offset))
             check_chunks([item for item in items if isinstance(item, SnapshotChunk)], offset)

@@ -1,4 +1,4 @@
-"""A peer of zmq-raft keeps running while its links to our peers are cut, delayed and restored at random.
+"""A zmq-raft peer keeps running while its links to zmqraft peers are cut, delayed and restored at random.
 
 ``--seed`` selects other cuts.
 """
@@ -28,35 +28,35 @@ def test_links_are_cut_and_restored(tmp_path: Path, seed: int, kinds: str) -> No
     random = Random(f"{seed} {kinds}")
     with Links() as links, MixedCluster(tmp_path, kinds, start=False, indexFileCapacity=256) as cluster:
         # Each peer has its own link to each other peer.
-        ways = {way: links.open(cluster.ports[way[1]]) for way in itertools.permutations(cluster.ids, 2)}
-        cluster.proxies = {way: f"tcp://127.0.0.1:{link.port}" for way, link in ways.items()}
+        routes = {route: links.open(cluster.ports[route[1]]) for route in itertools.permutations(cluster.ids, 2)}
+        cluster.proxies = {route: f"tcp://127.0.0.1:{link.port}" for route, link in routes.items()}
         cluster.start()
         writers = Writers(cluster)
         writers.write(100)
-        under_way = writers.start(30)
+        in_flight = writers.start(30)
         for _ in range(CUTS):
-            disturb(random, links, ways)
+            disturb(random, links, routes)
             time.sleep(random.random() * PAUSE_S)
             cluster.check_alive()
-            if all(future.done() for future in under_way):
-                wait_all(under_way)
-                under_way = writers.start(random.choice([3, 30, 300]))
+            if all(future.done() for future in in_flight):
+                wait_all(in_flight)
+                in_flight = writers.start(random.choice([3, 30, 300]))
         for link in links.links:
             links.restore(link)
-        wait_all(under_way)
+        wait_all(in_flight)
         writers.write(100)
         last = cluster.wait_caught_up()
-        # The peers have used the links, and connected again. Some links may be unused: a peer that gets no requests, or
+        # The peers have used the links, and reconnected. Some links may be unused: a peer that gets no requests, or
         # that was cut off early and now retries rarely, may never have connected.
         assert sum(link.connections for link in links.links) > len(links.links)
         cluster.check_logs(last, writers.acknowledged)
 
 
-def disturb(random: Random, links: Links, ways: dict[tuple[str, str], Link]) -> None:
+def disturb(random: Random, links: Links, routes: dict[tuple[str, str], Link]) -> None:
     """Change one link, all links of a peer, or a connection in one direction."""
-    way = random.choice(list(ways))
-    all_of_peer = [link for ends, link in ways.items() if way[0] in ends]
-    chosen = random.choice([[ways[way]], [ways[way], ways[way[::-1]]], all_of_peer])
+    route = random.choice(list(routes))
+    all_of_peer = [link for ends, link in routes.items() if route[0] in ends]
+    chosen = random.choice([[routes[route]], [routes[route], routes[route[::-1]]], all_of_peer])
     # Restore more often than cut, so that updates are committed in between.
     change = random.choice([links.cut, links.hold, links.restore, links.restore, links.restore])
     if random.random() < 0.2:

@@ -37,9 +37,9 @@ TERMS = [1, 2**31 - 1, 2**31, 2**31 + 5, 2**32 + 1, 2**45, 2**53 - 1]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[NodeProcess]:
-    with NodeProcess("data.js") as program:
-        yield program
-        assert program.stop() == 0, program
+    with NodeProcess("data.js") as process:
+        yield process
+        assert process.stop() == 0, process
 
 
 @contextlib.contextmanager
@@ -52,14 +52,14 @@ def python_log(data: Path) -> Iterator[FileLog]:
 @contextlib.contextmanager
 def node_log(node: NodeProcess, data: Path) -> Iterator[dict[str, Any]]:
     data.mkdir(exist_ok=True)
-    described = node.call("openLog", directory=str(data), options={"indexFileCapacity": CAPACITY})
+    info = node.call("openLog", directory=str(data), options={"indexFileCapacity": CAPACITY})
     try:
-        yield described
+        yield info
     finally:
         node.call("closeLog")
 
 
-class Either:
+class SharedLog:
     """A log that either side opens for each operation, with the expected entries."""
 
     def __init__(self, node: NodeProcess, data: Path) -> None:
@@ -109,7 +109,7 @@ class Either:
             # zmq-raft reports success before the new log has its file. If another process opens the log first, it
             # creates the same file.
             name = f"{index + 1:014x}.rlog"
-            wait_for(lambda: list((self.data / "log").rglob(name)), f"zmq-raft to make {name}")
+            wait_for(lambda: list((self.data / "log").rglob(name)), f"zmq-raft to create {name}")
         else:
             with python_log(self.data) as log:
                 receiver = log.begin_receive(index, term, len(content), SnapshotContext())
@@ -123,7 +123,7 @@ class Either:
         self.node.call("install", index=index, term=term, data=data, compaction=compaction)
 
     def check(self) -> None:
-        """Check that both sides read the expected entries without complaints."""
+        """Check that both sides read the expected entries without errors."""
         check_both_read(self.node, self.data, self.entries, self.snapshot)
 
 
@@ -138,9 +138,9 @@ def check_both_read(
     """Check that both sides read these entries. With ``ids``, zmq-raft must also find them by their request ids."""
     index, term, content = snapshot
     last = (entries[-1].index, entries[-1].term) if entries else (index, term)
-    with node_log(node, data) as described:
-        assert (described["firstIndex"], described["lastIndex"], described["lastTerm"]) == (index + 1, *last)
-        assert described["snapshot"] == {"index": index, "term": term, "size": len(content)}
+    with node_log(node, data) as info:
+        assert (info["firstIndex"], info["lastIndex"], info["lastTerm"]) == (index + 1, *last)
+        assert info["snapshot"] == {"index": index, "term": term, "size": len(content)}
         assert [entry_of(value) for value in node.call("entries")] == list(entries)
         assert base64.b64decode(node.call("snapshotData")) == content
         for entry in entries[-20:]:
@@ -164,7 +164,7 @@ _lengths = itertools.count(1)
 def fresh(first: int, count: int, term: int) -> list[LogEntry]:
     """Return entries with new request ids, each longer than all earlier ones.
 
-    `test_replaced_by_as_many_bytes` covers entries of equal length.
+    `test_overwrite_with_same_length` covers entries of equal length.
     """
     return [
         LogEntry(index, term, EntryType.STATE, new_request_id(), b"%d " % index + b"x" * next(_lengths))
@@ -177,11 +177,11 @@ def node_first(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
 
-def test_random_turns(node: NodeProcess, tmp_path: Path, seed: int) -> None:
+def test_random_alternating_operations(node: NodeProcess, tmp_path: Path, seed: int) -> None:
     """Each side continues where the other one stopped, replaces its entries, and compacts or replaces its log."""
     random = Random(seed)
     for number in range(4):
-        log = Either(node, tmp_path / str(number))
+        log = SharedLog(node, tmp_path / str(number))
         term = 1
         for step in range(40):
             by_node = random.random() < 0.5
@@ -205,8 +205,8 @@ def test_random_turns(node: NodeProcess, tmp_path: Path, seed: int) -> None:
                 log.check()
 
 
-def test_entries_of_every_type_and_terms_beyond_32_bits(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
-    log = Either(node, tmp_path)
+def test_all_entry_types_and_large_terms(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
+    log = SharedLog(node, tmp_path)
     by_node = node_first
     for term in TERMS:
         first = log.last_index + 1
@@ -224,11 +224,9 @@ def test_entries_of_every_type_and_terms_beyond_32_bits(node: NodeProcess, tmp_p
     log.check()
 
 
-def test_a_damaged_entry_of_ours_is_found_after_zmq_raft_has_written_to_the_file(
-    node: NodeProcess, tmp_path: Path
-) -> None:
-    """Entries that zmq-raft has written have no checksum, but ours keep theirs."""
-    log = Either(node, tmp_path)
+def test_detects_corruption_after_zmq_raft_appends(node: NodeProcess, tmp_path: Path) -> None:
+    """Entries that zmq-raft has written have no checksum, but those of zmqraft keep theirs."""
+    log = SharedLog(node, tmp_path)
     log.append(False, fresh(1, 3, 1))
     log.append(True, fresh(4, 2, 1))
     log.check()
@@ -242,13 +240,13 @@ def test_a_damaged_entry_of_ours_is_found_after_zmq_raft_has_written_to_the_file
     assert caught.value.index == 2
 
 
-def test_replaced_by_as_many_bytes(node: NodeProcess, tmp_path: Path) -> None:
-    """zmq-raft replaces the last entries of our file by the same number of entries of the same length.
+def test_overwrite_with_same_length(node: NodeProcess, tmp_path: Path) -> None:
+    """zmq-raft replaces the last entries of a zmqraft file by the same number of entries of the same length.
 
-    That cannot be distinguished from damage.
+    That cannot be distinguished from corruption.
     """
     entries = [LogEntry(index, 1, EntryType.STATE, new_request_id(), b"data") for index in range(1, 6)]
-    log = Either(node, tmp_path)
+    log = SharedLog(node, tmp_path)
     log.append(False, entries)
     log.append(True, [dataclasses.replace(entries[-1], term=2, request_id=new_request_id())])
     with pytest.raises(CorruptionError, match=r"entry 5 .* does not match its checksum"), python_log(tmp_path):
@@ -259,7 +257,7 @@ def test_replaced_by_as_many_bytes(node: NodeProcess, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_recorded_directories_are_read_the_same(node: NodeProcess, tmp_path: Path, name: str) -> None:
+def test_both_read_recorded_directories(node: NodeProcess, tmp_path: Path, name: str) -> None:
     data = tmp_path / name
     shutil.copytree(COMPAT / name, data)
     expected = EXPECTED[name]
@@ -286,9 +284,9 @@ MORE_PEERS = [*PEERS, ("3", "tcp://127.0.0.1:8247")]
 
 @contextlib.contextmanager
 def node_state(node: NodeProcess, file: Path) -> Iterator[dict[str, Any]]:
-    described = node.call("openState", file=str(file), peers=[{"id": id, "url": url} for id, url in PEERS])
+    info = node.call("openState", file=str(file), peers=[{"id": id, "url": url} for id, url in PEERS])
     try:
-        yield described
+        yield info
     finally:
         node.call("closeState")
 
@@ -308,19 +306,19 @@ def check_state(
     node: NodeProcess, file: Path, term: int, vote: str | None, peers: Any, request_id: bytes | None, index: int | None
 ) -> None:
     key = None if request_id is None else request_id_to_base64(request_id)
-    with node_state(node, file) as described:
-        assert described["currentTerm"] == term
-        assert described["votedFor"] == vote
-        assert plain_peers(described["peers"]) == plain_peers(peers)
-        assert (described["peersUpdateRequest"], described["peersIndex"]) == (key, index)
+    with node_state(node, file) as info:
+        assert info["currentTerm"] == term
+        assert info["votedFor"] == vote
+        assert plain_peers(info["peers"]) == plain_peers(peers)
+        assert (info["peersUpdateRequest"], info["peersIndex"]) == (key, index)
     with python_state(file) as state:
         assert (state.current_term, state.voted_for) == (term, vote)
-        # Until a peer has stored the members, those in the settings count.
+        # Until a peer has stored the members, those in the settings apply.
         assert plain_peers(state.peers or PEERS) == plain_peers(peers)
         assert (state.peers_update_request, state.peers_index) == (request_id, index)
 
 
-def test_state_files_written_in_turns(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
+def test_alternating_state_file_writes(node: NodeProcess, tmp_path: Path, node_first: bool) -> None:
     file = tmp_path / "raft.pers"
     by_node = node_first
     peers: Any = PEERS
@@ -351,14 +349,14 @@ def test_state_files_written_in_turns(node: NodeProcess, tmp_path: Path, node_fi
 
 
 @pytest.mark.parametrize("name", ["raft.pers", "raft-torn.pers"])
-def test_recorded_state_files_are_read_the_same(node: NodeProcess, tmp_path: Path, name: str) -> None:
+def test_both_read_recorded_state_files(node: NodeProcess, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     shutil.copy(COMPAT / name, file)
     expected = EXPECTED[name]
     request_id = bytes.fromhex("65956dd526f27e10dc00000d")
     arguments = (expected["currentTerm"], expected["votedFor"], expected["peers"], request_id, expected["peersIndex"])
     check_state(node, file, *arguments)
-    # From now on, both sides write in turn.
+    # From now on, both sides write alternately.
     with python_state(file) as state:
         state.update_vote(2**40, "2")
     check_state(node, file, 2**40, "2", *arguments[2:])

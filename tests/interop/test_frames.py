@@ -41,9 +41,9 @@ PROTOCOLS: dict[str, FramesProtocol] = {
 BATCH = 1000
 Message = tuple[str, str, list[bytes]]
 
-#: The only allowed differences: frames that zmq-raft decodes and we refuse. No correct sender produces them. Each has a
-#: reason and the text of our error.
-REFUSED_BY_US = [
+#: The only allowed differences: frames that zmq-raft decodes and zmqraft rejects. No correct sender produces them.
+#: Each has a reason and zmqraft's error message.
+REJECTED_BY_ZMQRAFT = [
     # zmq-raft chooses the decoder by the type, and does not check the type again.
     ("a message of another type", re.compile(r": type: expected ")),
     # zmq-raft ignores zero bytes after the 8th (docs/protocol.md, "Frames").
@@ -51,12 +51,12 @@ REFUSED_BY_US = [
     # zmq-raft accepts numbers above 2^53 - 1 in MessagePack and as the term of an entry, and rounds the former.
     ("an integer beyond 2^53 - 1", re.compile(r": an integer must be at most |: a term must be 0 to ")),
     # zmq-raft accepts any frame as a log entry here, and checks it later, when it appends or reads the entry.
-    ("no log entry", re.compile(r": a log entry( must have more than|'s type must be) ")),
-    # zmq-raft puts U+FFFD for what is not UTF-8, so that two ids may become one.
-    ("no UTF-8", re.compile(r": not UTF-8 at byte |a string is not UTF-8")),
-    # zmq-raft passes over what follows the value, as when a frame has lost its beginning.
-    ("bytes behind a value of MessagePack", re.compile(r"bytes follow the MessagePack value")),
-    # zmq-raft has these kinds of values too: keys that are no strings, and extension types. Nothing here has them.
+    ("invalid log entry", re.compile(r": a log entry( must have more than|'s type must be) ")),
+    # zmq-raft replaces invalid UTF-8 with U+FFFD, so two ids may collide.
+    ("invalid UTF-8", re.compile(r": not UTF-8 at byte |a string is not UTF-8")),
+    # zmq-raft ignores trailing bytes, as when a frame has lost its beginning.
+    ("trailing bytes after a MessagePack value", re.compile(r"bytes follow the MessagePack value")),
+    # zmq-raft also decodes non-string keys and extension types, which no message uses.
     (
         "MessagePack of other kinds",
         re.compile(r"MessagePack of type 0x|: the keys? of a map |: JSON cannot represent "),
@@ -64,7 +64,7 @@ REFUSED_BY_US = [
 ]
 
 
-# --- what is decoded ------------------------------------------------------------------------------------------------
+# --- inputs --------- ------------------------------------------------------------------------------------------------
 
 
 def recorded() -> Iterator[Message]:
@@ -82,7 +82,7 @@ def generated(random: Random) -> Iterator[Message]:
             direction = "request"
         frames = well_formed(random, PROTOCOLS[name], direction)
         while random.random() < 0.4:
-            frames = changed(random, frames)
+            frames = mutated(random, frames)
         yield name, direction, frames
 
 
@@ -144,8 +144,8 @@ def random_value(random: Random, depth: int = 2) -> Any:
     )
 
 
-def changed(random: Random, frames: Sequence[bytes]) -> list[bytes]:
-    """Return the frames with a mistake that no correct sender makes."""
+def mutated(random: Random, frames: Sequence[bytes]) -> list[bytes]:
+    """Return the frames with an error that no correct sender makes."""
     frames = list(frames)
     chosen = random.randrange(7)
     if chosen == 0:
@@ -154,26 +154,26 @@ def changed(random: Random, frames: Sequence[bytes]) -> list[bytes]:
         return [*frames, random.randbytes(random.randrange(30))]
     if not frames:
         return frames
-    place = random.randrange(len(frames))
-    frame = frames[place]
+    position = random.randrange(len(frames))
+    frame = frames[position]
     if chosen == 2:
-        frames[place] = frame[: random.randrange(len(frame) + 1)]
+        frames[position] = frame[: random.randrange(len(frame) + 1)]
     elif chosen == 3:
-        frames[place] = frame + bytes(random.randrange(1, 9))
+        frames[position] = frame + bytes(random.randrange(1, 9))
     elif chosen == 4:
-        frames[place] = random.randbytes(random.randrange(12))
+        frames[position] = random.randbytes(random.randrange(12))
     elif chosen == 5 and frame:
         at = random.randrange(len(frame))
-        frames[place] = frame[:at] + bytes([frame[at] ^ 1 << random.randrange(8)]) + frame[at + 1 :]
+        frames[position] = frame[:at] + bytes([frame[at] ^ 1 << random.randrange(8)]) + frame[at + 1 :]
     elif chosen == 6:
-        del frames[place]
+        del frames[position]
     return frames
 
 
-# --- what comes out, in one form ------------------------------------------------------------------------------------
+# --- normalized outputs --------- ------------------------------------------------------------------------------------
 
 
-def by_us(message: Message) -> list[Any] | str:
+def decode_by_zmqraft(message: Message) -> list[Any] | str:
     name, direction, frames = message
     protocol = PROTOCOLS[name]
     try:
@@ -181,50 +181,50 @@ def by_us(message: Message) -> list[Any] | str:
     except RemoteProtocolError as error:
         return str(error)
     fields = protocol.request_fields if direction == "request" else protocol.response_fields
-    # zmq-raft ignores frames beyond those that it knows.
+    # zmq-raft ignores frames beyond the ones it expects.
     if name == "RequestUpdate" and direction == "reply":
         values = values[:2]
-    # zmq-raft has repeated frames as values of their own, not as a list.
+    # zmq-raft returns repeated frames as separate values, not as a list.
     if fields[-1:] in (("entries",), ("entries_or_chunk",)):
         values = (*values[:-1], *values[-1])
-    return [plain(value) for value in values]
+    return [normalize(value) for value in values]
 
 
-def plain(value: Any) -> Any:
+def normalize(value: Any) -> Any:
     if isinstance(value, bytes):
         return ("bytes", value)
     if value is ABSENT:
         return None
     if isinstance(value, dict):
-        return {key: plain(each) for key, each in value.items()}
+        return {key: normalize(each) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(each) for each in value]
+        return [normalize(each) for each in value]
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return value
 
 
-def by_node(result: dict[str, Any]) -> list[Any] | str:
-    return str(result["error"]) if "error" in result else [plain_of_node(value) for value in result["values"]]
+def decode_by_zmq_raft(result: dict[str, Any]) -> list[Any] | str:
+    return str(result["error"]) if "error" in result else [normalize_node(value) for value in result["values"]]
 
 
-def plain_of_node(value: Any) -> Any:
+def normalize_node(value: Any) -> Any:
     if isinstance(value, list):
-        return [plain_of_node(each) for each in value]
+        return [normalize_node(each) for each in value]
     if isinstance(value, dict):
         if "bytes" in value:
             return ("bytes", base64.b64decode(value["bytes"]))
         if "map" in value:
-            return {key: plain_of_node(each) for key, each in value["map"]}
+            return {key: normalize_node(each) for key, each in value["map"]}
         return None if "absent" in value else {"NaN": "nan", "Infinity": "inf", "-Infinity": "-inf"}[value["number"]]
     return value
 
 
-def same(ours: list[Any], theirs: list[Any]) -> bool:
-    """Compare decoded values. zmq-raft may leave out values at the end that are None here."""
-    length = max(len(ours), len(theirs))
+def same(python: list[Any], javascript: list[Any]) -> bool:
+    """Compare decoded values. zmq-raft may omit trailing values that are None here."""
+    length = max(len(python), len(javascript))
     fill = [None] * length
-    return rounded([*ours, *fill][:length]) == rounded([*theirs, *fill][:length])
+    return rounded([*python, *fill][:length]) == rounded([*javascript, *fill][:length])
 
 
 def rounded(value: Any) -> Any:
@@ -236,7 +236,7 @@ def rounded(value: Any) -> Any:
     return float(value) if type(value) in (int, float) else value
 
 
-def test_both_decode_the_same(seed: int) -> None:
+def test_decoders_agree(seed: int) -> None:
     random = Random(seed)
     messages = list(recorded())
     source = generated(random)
@@ -246,27 +246,30 @@ def test_both_decode_the_same(seed: int) -> None:
     with NodeProcess("frames.js") as node:
         for start in range(0, len(messages), BATCH):
             batch = messages[start : start + BATCH]
-            sent = [[name, way, [base64.b64encode(frame).decode() for frame in frames]] for name, way, frames in batch]
+            sent = [
+                [name, direction, [base64.b64encode(frame).decode() for frame in frames]]
+                for name, direction, frames in batch
+            ]
             for message, result in zip(batch, node.call("decode", messages=sent), strict=True):
-                ours, theirs = by_us(message), by_node(result)
-                verdict = compare(message, ours, theirs)
+                python, javascript = decode_by_zmqraft(message), decode_by_zmq_raft(result)
+                verdict = compare(message, python, javascript)
                 counts[verdict] += 1
                 if verdict == "unexplained":
-                    unexplained.append((message, ours, theirs))
+                    unexplained.append((message, python, javascript))
         assert node.stop() == 0, node
     assert not unexplained, (counts, unexplained[:5])
     # Some messages must be valid, and some must not.
     assert counts["same values"] > COUNT / 4
-    assert counts["refused by both"] > COUNT / 20
-    assert counts["no log entry"] > 0
+    assert counts["rejected by both"] > COUNT / 20
+    assert counts["invalid log entry"] > 0
 
 
-def compare(message: Message, ours: list[Any] | str, theirs: list[Any] | str) -> str:
+def compare(message: Message, python: list[Any] | str, javascript: list[Any] | str) -> str:
     """Return how the results for a message relate. "unexplained" is a failure."""
-    if isinstance(ours, str) and isinstance(theirs, str):
-        return "refused by both"
-    if isinstance(ours, list) and isinstance(theirs, list) and same(ours, theirs):
+    if isinstance(python, str) and isinstance(javascript, str):
+        return "rejected by both"
+    if isinstance(python, list) and isinstance(javascript, list) and same(python, javascript):
         return "same values"
-    if isinstance(ours, str) and isinstance(theirs, list):
-        return next((reason for reason, error in REFUSED_BY_US if error.search(ours)), "unexplained")
+    if isinstance(python, str) and isinstance(javascript, list):
+        return next((reason for reason, error in REJECTED_BY_ZMQRAFT if error.search(python)), "unexplained")
     return "unexplained"

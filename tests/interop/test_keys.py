@@ -1,4 +1,4 @@
-"""Programs with keys use a cluster in which a peer runs zmq-raft."""
+"""Clients with keys use a cluster that includes a zmq-raft peer."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
 
 
-def test_programs_with_keys_beside_zmq_raft(tmp_path: Path) -> None:
-    """Our peers have two urls. zmq-raft knows the one without encryption."""
+def test_encrypted_clients_in_mixed_cluster(tmp_path: Path) -> None:
+    """The zmqraft peers have two URLs. zmq-raft uses the unencrypted one."""
     keys = tmp_path / "keys"
     create_key(keys / "writer", "writer")
     with MixedCluster(tmp_path, 2 * PYTHON + NODE, start=False) as cluster:

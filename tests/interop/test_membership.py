@@ -1,4 +1,4 @@
-"""The clients of both implementations add and remove peers of both, and peers that are far behind get a snapshot."""
+"""The clients of both implementations add and remove peers of both, and lagging peers receive a snapshot."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ BOTH = [PYTHON, NODE]
 SNAPSHOT = b"".join(number.to_bytes(4, "big") for number in range(75_000))
 
 
-def test_a_whole_cluster_is_replaced_and_back_under_load(tmp_path: Path) -> None:
-    """Under load, peers of zmqraft replace those of zmq-raft one by one, and the other way round.
+def test_replaces_all_members_under_load(tmp_path: Path) -> None:
+    """zmqraft peers replace the zmq-raft peers one by one, and then the reverse.
 
-    The clients of both sides take turns in requesting the changes.
+    The clients of both sides alternate in requesting the changes.
     """
     with MixedCluster(tmp_path, 3 * NODE) as cluster:
         writers = Writers(cluster)
         members = ["1", "2", "3"]
         for change, kind in enumerate(3 * PYTHON + 3 * NODE):
-            under_way = writers.start(300)
-            newcomer = cluster.add(kind, members)
+            in_flight = writers.start(300)
+            added = cluster.add(kind, members)
             removed = members.pop(0)
-            members.append(newcomer)
+            members.append(added)
             writers.clients[1 + change % 2].request_config_update(None, cluster.peers(members))
-            wait_all(under_way)
+            wait_all(in_flight)
             # Clients must learn the new members before the old ones are gone.
             for client in writers.clients:
                 assert sorted(client.request_config().peers) == sorted(cluster.peers(members))
@@ -46,7 +46,7 @@ def test_a_whole_cluster_is_replaced_and_back_under_load(tmp_path: Path) -> None
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
-def test_the_doctor_knows_why_zmq_raft_cannot_join_a_cluster_with_consumers(tmp_path: Path) -> None:
+def test_doctor_explains_zmq_raft_failure_with_consumers(tmp_path: Path) -> None:
     with MixedCluster(tmp_path, 3 * PYTHON) as cluster, cluster.client() as client:
         with ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")
@@ -60,7 +60,7 @@ def test_the_doctor_knows_why_zmq_raft_cannot_join_a_cluster_with_consumers(tmp_
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_a_peer_far_behind_gets_a_snapshot(tmp_path: Path, kind: str) -> None:
+def test_lagging_peer_receives_snapshot(tmp_path: Path, kind: str) -> None:
     """Two peers of one kind have compacted their logs while the third, of the other kind, was down."""
     with MixedCluster(tmp_path, 2 * kind + other_kind(kind)) as cluster:
         cluster.wait_caught_up()
@@ -82,7 +82,7 @@ def test_a_peer_far_behind_gets_a_snapshot(tmp_path: Path, kind: str) -> None:
         with contextlib.closing(SnapshotFile.open(cluster.data("3") / "snap")) as snapshot:
             assert (snapshot.index, b"".join(snapshot.chunks())) == (index - 10, SNAPSHOT)
 
-        # It can also lead with what it has received.
+        # It can also become leader with the received snapshot.
         cluster.start("1", "2", "3")
         cluster.elect(["3"])
         writers.write(50)
@@ -97,7 +97,7 @@ def test_a_peer_far_behind_gets_a_snapshot(tmp_path: Path, kind: str) -> None:
 
 
 def compact(cluster: MixedCluster, peer_id: str, index: int) -> None:
-    """Replace the entries of a stopped peer by a snapshot of several chunks, with the tools of its own kind."""
+    """Replace the entries of a stopped peer by a snapshot of several chunks, using its own implementation."""
     data = cluster.data(peer_id)
     if cluster.kinds[peer_id] == PYTHON:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:

@@ -1,4 +1,4 @@
-"""All peers of a mixed cluster have the same log, whichever of them leads or is killed."""
+"""All peers of a mixed cluster have the same log, whichever of them is the leader or is killed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if LONG:
 
 
 @pytest.mark.parametrize(("kinds", "leading"), COMBINATIONS)
-def test_leaders_are_killed(tmp_path: Path, kinds: str, leading: str) -> None:
+def test_leader_kills(tmp_path: Path, kinds: str, leading: str) -> None:
     """Kill a leader of this kind twice, while updates are in flight. It returns with an outdated log."""
     with MixedCluster(tmp_path, kinds) as cluster:
         writers = Writers(cluster)
@@ -34,23 +34,23 @@ def test_leaders_are_killed(tmp_path: Path, kinds: str, leading: str) -> None:
             writers.write(UPDATES // KILLS // 2)
             # A slow disk can make a leader step down, so choose it again before each kill.
             leader = cluster.elect(cluster.of_kind(leading))
-            under_way = writers.start(UPDATES // KILLS // 2)
+            in_flight = writers.start(UPDATES // KILLS // 2)
             cluster.kill(leader)
-            wait_all(under_way)
+            wait_all(in_flight)
             cluster.start(leader)
         assert len(writers.acknowledged) == UPDATES
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
 @pytest.mark.parametrize("kind", [NODE, PYTHON])
-def test_programs_are_exchanged_over_the_same_data(tmp_path: Path, kind: str) -> None:
-    """Switch one peer after another to the other program, with its id, url and files, and then back."""
+def test_switches_implementation_on_same_data(tmp_path: Path, kind: str) -> None:
+    """Switch one peer after another to the other implementation, with its id, URL and files, and then back."""
     with MixedCluster(tmp_path, 3 * kind, indexFileCapacity=256) as cluster:
         writers = Writers(cluster)
         for peer_id in [*cluster.ids, *cluster.ids]:
-            under_way = writers.start(300)
+            in_flight = writers.start(300)
             cluster.change_kind(peer_id)
-            wait_all(under_way)
+            wait_all(in_flight)
             cluster.wait_caught_up()
         assert cluster.of_kind(kind) == ["1", "2", "3"]
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
@@ -58,28 +58,30 @@ def test_programs_are_exchanged_over_the_same_data(tmp_path: Path, kind: str) ->
 
 @pytest.mark.parametrize("length", [1, 300])
 @pytest.mark.parametrize("kinds", ["PPN", "NNP"])
-def test_a_conflict_is_repaired(tmp_path: Path, kinds: str, length: int) -> None:
-    """A peer has entries that never got a majority. A leader of the other kind replaces them."""
+def test_conflicting_entries_are_replaced(tmp_path: Path, kinds: str, length: int) -> None:
+    """A peer has entries that were never committed. A leader of the other kind replaces them."""
     with MixedCluster(tmp_path, kinds, indexFileCapacity=64) as cluster:
         writers = Writers(cluster)
         writers.write(100)
         last = cluster.wait_caught_up()
         cluster.stop()
-        odd, *others = sorted(cluster.ids, key=lambda peer_id: kinds.count(cluster.kinds[peer_id]))
+        diverged, *others = sorted(cluster.ids, key=lambda peer_id: kinds.count(cluster.kinds[peer_id]))
         term = raise_terms(cluster, others)
         conflicting = [
             LogEntry(index, term - 5 + (index - last) * 4 // (length + 1), EntryType.STATE, new_request_id(), b"lost")
             for index in range(last + 1, last + 1 + length)
         ]
-        append(cluster, odd, conflicting)
-        assert cluster.logs()[odd][last:] == conflicting
+        append(cluster, diverged, conflicting)
+        assert cluster.logs()[diverged][last:] == conflicting
 
         cluster.start(*others)
         writers.write(50)
-        cluster.start(odd)
+        cluster.start(diverged)
         writers.write(50)
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
-        assert not {entry.request_id for entry in conflicting} & {entry.request_id for entry in cluster.entries(odd)}
+        assert not {entry.request_id for entry in conflicting} & {
+            entry.request_id for entry in cluster.entries(diverged)
+        }
 
 
 def raise_terms(cluster: MixedCluster, ids: list[str]) -> int:
@@ -99,7 +101,7 @@ def raise_terms(cluster: MixedCluster, ids: list[str]) -> int:
 
 
 def append(cluster: MixedCluster, peer_id: str, entries: list[LogEntry]) -> None:
-    """Write entries to the log of a stopped peer, with the tools of its own kind."""
+    """Write entries to the log of a stopped peer, using its own implementation."""
     data = cluster.data(peer_id)
     if cluster.kinds[peer_id] == PYTHON:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:

@@ -1,9 +1,7 @@
-"""Each side's subscribers get every entry once and in order from the other side's peers, across failovers."""
+"""Each side's subscribers receive every entry once and in order from the other side's peers, across failovers."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -19,79 +17,66 @@ from zmqraft.protocol import LogEntry
 CROSSED = [(PYTHON, NODE), (NODE, PYTHON)]
 
 
-class Subscriber:
-    """A subscriber of either kind, with the items that it has received, and its writing side."""
+class PythonSubscriber(ZmqRaftSubscriber):
+    """A zmqraft subscriber with the interface of `NodeSubscriber`."""
 
-    def __init__(self, inner: ZmqRaftSubscriber | NodeSubscriber) -> None:
-        self._inner = inner
-        self._items: list[LogEntry | SnapshotChunk] = []
+    def __init__(self, urls: list[str], *, last_index: int) -> None:
+        super().__init__(urls, secret=SECRET, last_index=last_index)
+        self.received: list[LogEntry | SnapshotChunk] = []
 
     def wait_index(self, index: int) -> list[LogEntry | SnapshotChunk]:
-        """Wait for the entry at an index, and return all items so far."""
-        if isinstance(self._inner, NodeSubscriber):
-            return self._inner.wait_index(index)
-        while not self._items or self._items[-1].index < index:
-            self._items.append(self._inner.get(60))
-        return self._items
+        while not self.received or self.received[-1].index < index:
+            self.received.append(self.get(60))
+        return self.received
 
     def write(self, request_id: bytes, data: bytes) -> None:
-        if isinstance(self._inner, NodeSubscriber):
-            self._inner.write(request_id, data)
-        else:
-            self._inner.request_update(request_id, data, timeout=60)
+        self.request_update(request_id, data, timeout=60)
 
 
-@contextlib.contextmanager
-def subscriber_of(kind: str, cluster: MixedCluster, last_index: int = 0) -> Iterator[Subscriber]:
-    make: Callable[[], ZmqRaftSubscriber | NodeSubscriber]
-    if kind == NODE:
-        make = lambda: NodeSubscriber(cluster.endpoints, last_index=last_index)  # noqa: E731
-    else:
-        make = lambda: ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, last_index=last_index)  # noqa: E731
-    with make() as inner:
-        yield Subscriber(inner)
+def subscriber_of(kind: str, cluster: MixedCluster, last_index: int = 0) -> NodeSubscriber | PythonSubscriber:
+    return (NodeSubscriber if kind == NODE else PythonSubscriber)(cluster.endpoints, last_index=last_index)
 
 
 def update(client: ZmqRaftClient, count: int, text: str) -> dict[bytes, int]:
-    """Make updates. Return their indexes by request id."""
+    """Send updates, and return their indexes by request id."""
     ids = [new_request_id() for _ in range(count)]
     updates = ((request_id, f"{text} {number}".encode()) for number, request_id in enumerate(ids))
     return dict(zip(ids, client.request_updates(updates, 32), strict=True))
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
-def test_every_entry_once_through_leader_changes(tmp_path: Path, peers: str, kind: str) -> None:
+def test_exactly_once_across_leader_changes(tmp_path: Path, peers: str, kind: str) -> None:
     with MixedCluster(tmp_path, 3 * peers) as cluster:
         client = cluster.client()
-        made = update(client, 300, "before anybody listens")
+        acknowledged = update(client, 300, "before subscribing")
         early = cluster.enter_context(subscriber_of(kind, cluster))
         middle = cluster.enter_context(subscriber_of(kind, cluster, 100))
         early.wait_index(100)
         for loss in range(2):
-            made |= update(client, 100, f"before loss {loss}")
+            acknowledged |= update(client, 100, f"before loss {loss}")
             leader = cluster.leader_id()
             cluster.kill(leader)
-            made |= update(client, 100, f"during loss {loss}")
+            acknowledged |= update(client, 100, f"during loss {loss}")
             cluster.start(leader)
-            made |= update(client, 100, f"after loss {loss}")
+            acknowledged |= update(client, 100, f"after loss {loss}")
         request_id = new_request_id()
         early.write(request_id, b"from the writing side")
-        made |= update(client, 1, "the last")
-        last = max(made.values())
+        acknowledged |= update(client, 1, "the last")
+        last = max(acknowledged.values())
         log = list(client.request_entries(0))
         for subscriber, first in ((early, 1), (middle, 101)):
             entries = subscriber.wait_index(last)
             assert [entry.index for entry in entries] == list(range(first, last + 1))
             assert entries == log[first - 1 : last]
         found = {entry.request_id: entry.index for entry in log if isinstance(entry, LogEntry) and entry.is_state}
-        assert {id: found.get(id) for id in made} == made
+        assert {id: found.get(id) for id in acknowledged} == acknowledged
         assert log[found[request_id] - 1].data == b"from the writing side"
         client.close()
         cluster.stop()
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
-def test_large_entries_and_a_gap_of_many(tmp_path: Path, peers: str, kind: str) -> None:
+def test_large_entries_and_long_gap(tmp_path: Path, peers: str, kind: str) -> None:
     """One broadcast carries far more than a reply to RequestEntries, and a late subscriber has to fetch all of it."""
     with MixedCluster(tmp_path, peers) as cluster:
         client = cluster.client()
@@ -109,7 +94,7 @@ def test_large_entries_and_a_gap_of_many(tmp_path: Path, peers: str, kind: str) 
         cluster.stop()
 
 
-def test_zmq_raft_peer_sub_of_our_leader(tmp_path: Path) -> None:
+def test_zmq_raft_peer_sub_with_zmqraft_leader(tmp_path: Path) -> None:
     with MixedCluster(tmp_path, 3 * PYTHON) as cluster:
         client = cluster.client()
         update(client, 50, "before")
@@ -118,12 +103,12 @@ def test_zmq_raft_peer_sub_of_our_leader(tmp_path: Path) -> None:
         subscriber.wait_index(10)
         last = max(update(client, 50, "after").values())
         assert subscriber.wait_index(last) == list(client.request_entries(0))
-        # The subscriber reports the end of the stream when its peer no longer leads.
+        # The subscriber reports the end of the stream when its peer steps down.
         cluster.stop(cluster.leader_id())
         subscriber.wait_event("end", "error")
 
 
-def test_our_peer_sub_of_zmq_rafts_leader(tmp_path: Path) -> None:
+def test_zmqraft_peer_sub_with_zmq_raft_leader(tmp_path: Path) -> None:
     with MixedCluster(tmp_path, 3 * NODE) as cluster:
         client = cluster.client()
         url = cluster.urls[cluster.leader_id()]

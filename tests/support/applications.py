@@ -121,7 +121,7 @@ class KeyValueCluster(ProcessCluster):
         return json.loads(self.running[node].readline(2 * WAIT_TIMEOUT_S))
 
     def wait(self, nodes: Iterable[str], expression: str, timeout: float = WAIT_TIMEOUT_S) -> None:
-        """Wait until an expression is true on each of some nodes."""
+        """Wait until an expression is true on each of the given nodes."""
         deadline = time.monotonic() + timeout
         for node in nodes:
             while not self.evaluate(node, expression):

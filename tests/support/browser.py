@@ -1,4 +1,4 @@
-"""Drives a headless Chromium through its DevTools protocol."""
+"""Drive a headless Chromium through its DevTools protocol."""
 
 from __future__ import annotations
 
@@ -18,11 +18,10 @@ from websockets.sync.client import ClientConnection, connect
 
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
-
-__all__ = ["CHROMIUM", "Page", "open_page"]
+from support.process import Process
 
 CHROMIUM = shutil.which("chromium")
-#: Without the last ones, it tries to reach servers of its vendor.
+#: The --disable-* flags also keep it from contacting its vendor's servers.
 _FLAGS = (
     "--headless",
     "--disable-gpu",
@@ -76,25 +75,22 @@ class Page:
 
 @contextlib.contextmanager
 def open_page(url: str, directory: Path) -> Iterator[Page]:
-    """Open a page in a browser of its own, with its profile in ``directory``."""
+    """Open a page in a new browser, with its profile in ``directory``."""
     assert CHROMIUM is not None
     # Chromium does not start as root with its sandbox.
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     command = [CHROMIUM, *_FLAGS, *sandbox, f"--user-data-dir={directory}", url]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        try:
-            port_file = directory / "DevToolsActivePort"
-            wait_for(lambda: port_file.exists() and port_file.read_text().count("\n"), "the browser")
-            port = port_file.read_text().split("\n")[0]
-            pages: list[dict[str, str]] = []
+    with Process(*command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, group=True):
+        port_file = directory / "DevToolsActivePort"
+        wait_for(lambda: port_file.exists() and port_file.read_text().count("\n"), "the browser")
+        port = port_file.read_text().split("\n")[0]
+        pages: list[dict[str, str]] = []
 
-            def has_page() -> bool:
-                with urllib.request.urlopen(f"http://127.0.0.1:{port}/json", timeout=WAIT_TIMEOUT_S) as response:
-                    pages[:] = [page for page in json.load(response) if page["type"] == "page"]
-                return bool(pages)
+        def has_page() -> bool:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/json", timeout=WAIT_TIMEOUT_S) as response:
+                pages[:] = [page for page in json.load(response) if page["type"] == "page"]
+            return bool(pages)
 
-            wait_for(has_page, "the page")
-            with connect(pages[0]["webSocketDebuggerUrl"], max_size=None, open_timeout=WAIT_TIMEOUT_S) as connection:
-                yield Page(connection)
-        finally:
-            process.kill()
+        wait_for(has_page, "the page")
+        with connect(pages[0]["webSocketDebuggerUrl"], max_size=None, open_timeout=WAIT_TIMEOUT_S) as connection:
+            yield Page(connection)

@@ -1,4 +1,4 @@
-"""Run the ``zmqraft`` command, in this process or in one of its own."""
+"""Run the ``zmqraft`` command in this process, and prepare ports and configuration files for it."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from unittest import mock
 
 from zmqraft.cli import main
 
-#: More than any command takes, even on a slow machine.
+#: The timeout of every wait. It only detects hangs, so it is long enough for slow machines.
 WAIT_TIMEOUT_S = 60.0
-#: Below the ports of ``zmqraft demo``, and those that systems choose for connections: from 32768 on (Linux), or 49152.
+#: Below the ports of ``zmqraft demo``, and below the ephemeral ports, which start at 32768 (Linux) or 49152.
 _PORT_MIN, _PORT_STOP = 10_000, 28_000
 _PORTS = SystemRandom()
-#: When pytest runs tests in several processes, each of them has its own ports.
+#: Each xdist worker uses a disjoint set of ports.
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_given_ports: set[int] = set()
+_used_ports: set[int] = set()
 
 
 def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    """Run ``zmqraft`` to its end in this process, which takes far less time than starting another."""
+    """Run ``zmqraft`` in this process, which is much faster than starting a child process."""
     root = logging.getLogger()
     logging_before = root.handlers[:], root.level
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -76,13 +76,13 @@ def assert_fails_in_one_line(result: subprocess.CompletedProcess[bytes], *fragme
 def free_ports(count: int) -> list[int]:
     """Return ports on the loopback interface that are free and were not returned before.
 
-    The kernel never chooses one of them for a connection, so it cannot take one before a peer binds it.
+    They are outside the ephemeral range, so no outgoing connection can occupy one before a peer binds it.
     """
     ports: list[int] = []
     while len(ports) < count:
         port = _PORTS.randrange(_PORT_MIN + _WORKER, _PORT_STOP, _WORKERS)
-        if port not in _given_ports and _is_free(port):
-            _given_ports.add(port)
+        if port not in _used_ports and _is_free(port):
+            _used_ports.add(port)
             ports.append(port)
     return ports
 
@@ -103,13 +103,13 @@ def _is_free(port: int) -> bool:
 def command_lines() -> Iterator[str]:
     """Yield the command lines of all processes."""
     for name in filter(str.isdigit, os.listdir("/proc")):
-        # The process may end at any moment.
+        # The process may exit at any moment.
         with contextlib.suppress(OSError):
             yield Path("/proc", name, "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
 
 
 def write_config(directory: Path, peers: Sequence[Any], **settings: Any) -> Path:
-    """Write a configuration file for peers with their data below ``directory``. Settings that are None are left out."""
+    """Write a configuration file for peers with their data below ``directory``. Settings that are None are omitted."""
     section = {"peers": peers, "data": {"path": str(directory / "data"), "appendIdToPath": True}, **settings}
     path = directory / "zmqraft.json"
     path.write_text(json.dumps({"raft": {name: value for name, value in section.items() if value is not None}}))

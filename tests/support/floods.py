@@ -1,4 +1,4 @@
-"""Floods that anybody who reaches a peer without keys can cause. Each iterator does a little work per step."""
+"""Floods that any host can direct at a peer without keys. Each iterator does a little work per step."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 
 from support.command import WAIT_TIMEOUT_S
-from support.hostile import RawConnection, hostile_messages
+from support.hostile import GREETING, RawConnection, hostile_messages
 from support.local_cluster import RawClient
 from support.process_cluster import SECRET
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import Protocols, encode_uint
 
-#: The beginning of every connection.
-GREETING = b"\xff" + bytes(8) + b"\x7f\3\0NULL".ljust(55, b"\0")
 _ENTRIES = 5
 _ENTRY_SIZE = 1024 * 1024
 _LARGE = 1024 * 1024
@@ -40,7 +38,7 @@ def half_open_connections(url: str, count: int = 10_000) -> Iterator[None]:
 
 
 def handshakes(url: str, count: int = 3000) -> Iterator[None]:
-    """Connect, and leave at once."""
+    """Connect, and disconnect immediately."""
     for _ in range(count):
         # The peer may close the connection first.
         with contextlib.suppress(ConnectionError), RawConnection(_port(url), b"DEALER"):
@@ -48,53 +46,51 @@ def handshakes(url: str, count: int = 3000) -> Iterator[None]:
 
 
 def garbage(url: str, count: int = 20_000) -> Iterator[None]:
-    """Send nonsense, with and without the secret."""
-    # The peer closes their connections. A DEALER with unread replies beyond its limit would not connect again.
-    with RawClient(url, receives_max=0) as stranger, RawClient(url, receives_max=0) as insider:
-        # These are no valid votes or appends of members, because everybody with the secret could send those.
-        for client, secret in ((stranger, b"wrong"), (insider, SECRET.encode())):
+    """Send invalid messages, with and without the secret."""
+    # The peer closes their connections. A DEALER with unread replies beyond its high-water mark would not reconnect.
+    with RawClient(url, receives_max=0) as outsider, RawClient(url, receives_max=0) as insider:
+        # Valid votes and appends of members are excluded: the secret alone authorizes those.
+        for client, secret in ((outsider, b"wrong"), (insider, SECRET.encode())):
             for message in hostile_messages(1, count // 2, secret, (b"1", b"2", b"3")):
                 client.send(*message)
                 yield
 
 
 def unread_replies(url: str, clients: int = 8, count: int = 800) -> Iterator[None]:
-    """Ask for entries of 1 MiB, and never read a reply."""
+    """Request entries of 1 MiB, and never read a reply."""
     with contextlib.ExitStack() as stack:
         writer = stack.enter_context(ZmqRaftClient(url, secret=SECRET, timeout=WAIT_TIMEOUT_S))
         indexes = [writer.request_update(None, bytes(_ENTRY_SIZE)) for _ in range(_ENTRIES)]
         readers = [stack.enter_context(RawClient(url, receives_max=1)) for _ in range(clients)]
         for number in range(count):
-            question = Protocols.REQUEST_ENTRIES.encode_request(
-                b"<", SECRET.encode(), indexes[number % _ENTRIES] - 1, 1
-            )
-            readers[number % clients].send(encode_uint(number), *question)
+            request = Protocols.REQUEST_ENTRIES.encode_request(b"<", SECRET.encode(), indexes[number % _ENTRIES] - 1, 1)
+            readers[number % clients].send(encode_uint(number), *request)
             yield
 
 
-def endless_messages(url: str, sizes: Sequence[int] = (0, 34, _LARGE), question: bytes = b"") -> Iterator[None]:
+def endless_messages(url: str, sizes: Sequence[int] = (0, 34, _LARGE), request: bytes = b"") -> Iterator[None]:
     """Send messages that never end, in empty, small and large frames, until the peer closes the connections."""
     for size in sizes:
         head = bytes([1, size]) if size < 256 else b"\3" + size.to_bytes(8, "big")
         part = (head + bytes(size)) * (65536 // (len(head) + size) + 1)
-        for _ in range(1 if question else 4):
+        for _ in range(1 if request else 4):
             with contextlib.suppress(ConnectionError), RawConnection(_port(url), b"DEALER") as connection:
-                if question:
-                    connection.socket.sendall(question)
+                if request:
+                    connection.socket.sendall(request)
                     connection.read(1)
                 end = select.poll()
                 end.register(connection.socket, select.POLLRDHUP)
                 for number in range(64 if size == _LARGE else 256):
                     connection.socket.sendall(part)
                     if size == _LARGE:
-                        # The peer has to notice that its memory grows. The more it has got, the longer this waits for
-                        # the end of the connection: 5 ms at first, 0.2 s after 32 MiB, and 5 s after 60 MiB.
+                        # The peer needs time to notice its memory growth, so wait longer and longer for it to
+                        # disconnect: 5 ms at first, 0.2 s after 32 MiB, and 5 s after 60 MiB.
                         end.poll(5 * 1.12**number)
                     yield
 
 
-def endless_message_of_a_client(url: str) -> Iterator[None]:
-    """Do the same with the secret. Such clients are limited one by one, and strangers all together."""
+def authenticated_endless_message(url: str) -> Iterator[None]:
+    """Do the same with the secret. Limits apply per authenticated client, but to all other connections combined."""
     return endless_messages(url, [_LARGE], b"\1\1\1" + b"\1\1^" + bytes([0, len(SECRET)]) + SECRET.encode())
 
 
@@ -105,5 +101,5 @@ FLOODS: dict[Callable[[str], Iterator[None]], str | None] = {
     garbage: "flood",
     unread_replies: "too many streams",
     endless_messages: "oversized message",
-    endless_message_of_a_client: "oversized message",
+    authenticated_endless_message: "oversized message",
 }

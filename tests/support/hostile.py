@@ -1,4 +1,4 @@
-"""Messages and connections that no honest client would make."""
+"""Messages and connections that no well-behaved client would produce."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from random import Random
 from support.command import WAIT_TIMEOUT_S
 from zmqraft.protocol import encode_uint
 
+#: The ZMTP greeting that starts every connection.
+GREETING = b"\xff" + bytes(8) + b"\x7f\3\0NULL".ljust(55, b"\0")
 #: The types of messages between peers.
 PEER_TYPES = (b"?", b"+", b"$", b"zmqraft.append", b"zmqraft.snapshot", b"zmqraft.transfer", b"zmqraft.commit")
 CLIENT_TYPES = (b"=", b"&", b"<", b"^", b"%", b"*", b"W", b"zmqraft", b"zmqraft.member", b"zmqraft.updates")
@@ -64,12 +66,12 @@ def hostile_frame(random: Random) -> bytes:
 
 
 class RawConnection:
-    """A TCP connection that does ZeroMQ's handshake (ZMTP 3.0) and then sends whatever a test wants."""
+    """A TCP connection that completes ZeroMQ's handshake (ZMTP 3.0) and then sends arbitrary bytes."""
 
     def __init__(self, port: int, socket_type: bytes, properties: bytes = b"") -> None:
-        """``properties`` are further ones, as in the command READY."""
+        """``properties`` is extra metadata for the READY command."""
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=WAIT_TIMEOUT_S)
-        self.socket.sendall(b"\xff" + bytes(8) + b"\x7f\3\0NULL".ljust(55, b"\0"))
+        self.socket.sendall(GREETING)
         self.read(64)
         ready = b"\5READY\x0bSocket-Type" + len(socket_type).to_bytes(4, "big") + socket_type + properties
         self.socket.sendall(bytes([4, len(ready)]) + ready)
@@ -82,11 +84,11 @@ class RawConnection:
         self.socket.close()
 
     def read(self, size: int) -> bytes:
-        """Read exactly ``size`` bytes. Raise ConnectionError if the connection ends earlier."""
+        """Read exactly ``size`` bytes. Raise ConnectionError if the connection closes first."""
         data = b""
         while len(data) < size:
             if not (more := self.socket.recv(size - len(data))):
-                raise ConnectionError(f"the connection ended after {data!r}")
+                raise ConnectionError(f"the connection closed after {data!r}")
             data += more
         return data
 

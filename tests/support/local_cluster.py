@@ -1,4 +1,4 @@
-"""Real peers in this process, and a raw DEALER socket to talk to them frame by frame."""
+"""Real peers in this process, and a raw DEALER socket that exchanges frames with them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import zmq
 
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_url
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
@@ -28,7 +28,7 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited {WAIT_TIMEOUT_S:g} s in vain for: {what}")
+            raise AssertionError(f"timed out after {WAIT_TIMEOUT_S:g} s waiting for {what}")
         time.sleep(0.005)
 
 
@@ -41,7 +41,7 @@ def cluster_settings(directory: Path, size: int, *, keys: Path | None = None, **
     key_pairs = {} if keys is None else {peer_id: key_of_peer(keys / peer_id) for peer_id in ids}
     peers = []
     for peer_id in ids:
-        url, pub = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
+        url, pub = free_url(), free_url()
         peers.append(PeerAddress(peer_id, with_key(url, key_pairs[peer_id].public) if key_pairs else url, pub))
     return [
         Settings(  # type: ignore[misc]
@@ -54,7 +54,7 @@ def cluster_settings(directory: Path, size: int, *, keys: Path | None = None, **
 
 
 def admitted(settings: Settings) -> Settings:
-    """Create the data of a peer as if the cluster were bootstrapped, so it needs no others. Return ``settings``."""
+    """Create a peer's data as if the cluster were bootstrapped, so that it can start alone. Return ``settings``."""
     with contextlib.closing(open_log(settings)), contextlib.closing(open_persistence(settings)) as persistence:
         persistence.update_admission(AdmissionRecord().encode())
     return settings
@@ -80,7 +80,7 @@ class RawClient:
     """A DEALER that sends and receives raw frames."""
 
     def __init__(self, url: str, *, receives_max: int = 1000, keys: Keys | None = None) -> None:
-        """Let up to ``receives_max`` messages wait for `receive`."""
+        """``receives_max`` is the receive high-water mark."""
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
         self.socket.linger = 0

@@ -1,17 +1,12 @@
-"""Mount a small file system that is stored in a file. Needs root."""
+"""Mount a small file system on a loop device. Needs root."""
 
 from __future__ import annotations
 
 import contextlib
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["mounted"]
-
-
-def _run(*command: str | Path) -> None:
-    subprocess.run([str(part) for part in command], check=True, capture_output=True)
+from support.process import run_checked
 
 
 @contextlib.contextmanager
@@ -22,12 +17,12 @@ def mounted(path: Path, *, size_mib: int) -> Iterator[Path]:
     with image.open("wb") as content:
         content.truncate(size_mib << 20)
     try:
-        _run("mkfs.ext4", "-q", "-F", image)
-        _run("mount", "-o", "loop", image, path)
+        run_checked("mkfs.ext4", "-q", "-F", image)
+        run_checked("mount", "-o", "loop", image, path)
         try:
             yield path
         finally:
             # Lazily, because a process of a failed test may still use it.
-            _run("umount", "--lazy", path)
+            run_checked("umount", "--lazy", path)
     finally:
         image.unlink()

@@ -27,13 +27,11 @@ from typing import NamedTuple
 from support.process import Process, run_checked
 from support.resolver import DOMAIN, Resolver
 
-__all__ = ["ISOLATED", "PORT", "Connection", "NamespaceNetwork", "Way", "missing_for_network"]
-
-#: Runs a command with its own network, mounts and process ids. When the command ends, so does everything in them.
+#: Runs a command with its own network, mounts and process ids. When the command exits, they are destroyed.
 ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 PORT = 8047
-#: A link in one direction: from a node, to a node.
-Way = tuple[str, str]
+#: One direction of a link: the source node and the target node.
+Route = tuple[str, str]
 
 _SUBNET = "10.77.0"
 _SWITCH_ADDRESS = f"{_SUBNET}.254"
@@ -47,9 +45,9 @@ _SOL_PACKET, _PACKET_VNET_HDR, _ETH_P_ALL = 263, 15, 3
 
 @functools.cache
 def missing_for_network() -> str | None:
-    """Say why this machine cannot have a `NamespaceNetwork`. Return None if it can."""
+    """Return why this machine does not support a `NamespaceNetwork`, or None if it does."""
     if os.geteuid() != 0:
-        return "only root can make network namespaces"
+        return "only root can create network namespaces"
     for package, tools in {"util-linux": "unshare nsenter", "iproute2": "ip ss tc", "nftables": "nft"}.items():
         for tool in tools.split():
             if shutil.which(tool) is None:
@@ -137,16 +135,16 @@ class NamespaceNetwork:
         return run_checked(*self.prefix(node), *command)
 
     def swap(self, one: str, other: str) -> None:
-        """Move two stopped nodes to each other's machine, and update their records. Faults do not move."""
+        """Move two stopped nodes to each other's machine, and update their records. Faults stay in place."""
         self._machines.update({one: self._machines[other], other: self._machines[one]})
         self.resolver.records.update({one: self.address(one), other: self.address(other)})
 
     # --- firewalls --------------------------------------------------------------------------------------------------
 
-    def block(self, ways: Collection[Way]) -> _RuleCut:
+    def block(self, routes: Collection[Route]) -> _RuleCut:
         """Drop all packets on some links."""
         matches = defaultdict(list)
-        for source, target in ways:
+        for source, target in routes:
             matches[target].append(f"ip saddr {self.address(source)}")
         return self._drop(matches)
 
@@ -186,7 +184,7 @@ class NamespaceNetwork:
 
     @contextlib.contextmanager
     def limited(self, node: str, rate_kbit: int) -> Iterator[Callable[[], bool]]:
-        """Limit a node's bandwidth in both directions. Yield a function that tells whether a packet had to wait."""
+        """Limit a node's bandwidth in both directions. Yield a function that returns whether a packet was throttled."""
         ends = [(self.prefix(node), "eth0"), (self._switch, self._machines[node].port)]
 
         def tc(action: str, options: str = "") -> str:
@@ -202,7 +200,7 @@ class NamespaceNetwork:
             tc("del")
 
     def received_bytes(self, *nodes: str) -> int:
-        """Return how much some nodes have received so far, including packet headers."""
+        """Return how many bytes some nodes have received so far, including packet headers."""
         tables = (Path(f"/proc/{self._machines[node].pid}/net/dev").read_text() for node in nodes)
         return sum(int(table.partition("eth0:")[2].split()[0]) for table in tables)
 
@@ -235,7 +233,7 @@ class NamespaceNetwork:
     # --- namespaces -------------------------------------------------------------------------------------------------
 
     def _unshare(self, *options: str) -> int:
-        """Start a process in new namespaces, which ends with this one. Return its pid."""
+        """Start a process in new namespaces, which exits with this one. Return its pid."""
         process = self._stack.enter_context(Process("unshare", *options, "sh", "-c", "echo; read _"))
         process.readline()
         return process.pid

@@ -32,7 +32,7 @@ class NodeCallError(Exception):
 
 
 def missing_for_node() -> str | None:
-    """Say what zmq-raft needs and this machine does not have. Return None if nothing is missing."""
+    """Return the first requirement of zmq-raft that this machine lacks, or None."""
     for tool in _TOOLS:
         if shutil.which(tool) is None:
             return f"{tool} is missing"
@@ -43,14 +43,14 @@ def missing_for_node() -> str | None:
 def install_modules(directory: Path) -> Path:
     """Return the node_modules for tests/interop/package.json below ``directory``. Install them if necessary."""
     manifest = directory / "package.json"
-    wanted = (INTEROP / "package.json").read_bytes()
+    expected = (INTEROP / "package.json").read_bytes()
     modules = directory / "node_modules"
     done = directory / "installed"
-    if not (done.exists() and manifest.read_bytes() == wanted):
+    if not (done.exists() and manifest.read_bytes() == expected):
         directory.mkdir(parents=True, exist_ok=True)
         done.unlink(missing_ok=True)
         shutil.rmtree(modules, ignore_errors=True)
-        manifest.write_bytes(wanted)
+        manifest.write_bytes(expected)
         command = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock")
         run_checked(*command, cwd=directory, env=_INSTALL_VARIABLES, timeout=_INSTALL_TIMEOUT_S)
         done.touch()

@@ -1,4 +1,4 @@
-"""Give zmq-raft's clients the methods and results of ours, so that the same tests run with both.
+"""Adapters that give zmq-raft's clients the interface of zmqraft's, so that the same tests run with both.
 
 Results are passed on exactly as zmq-raft decoded them.
 """
@@ -18,9 +18,6 @@ from zmqraft import RequestExpiredError
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
 from zmqraft.protocol import EntryType, LogEntry
 
-__all__ = ["NodeClient", "NodeSubscriber", "entry_of", "item_of"]
-
-#: The timeout of requests.
 _TIMEOUT_MS = WAIT_TIMEOUT_S * 1000
 
 
@@ -116,7 +113,7 @@ class NodeClient(NodeProcess):
     ) -> tuple[list[LogEntry | SnapshotChunk], bool]:
         """Request entries with a callback that stops after ``stop_after`` replies.
 
-        Return the entries, and whether these were all.
+        Return the entries, and whether they are complete.
         """
         value = self.call(
             "entries",

@@ -56,7 +56,7 @@ class ProcessCluster(contextlib.ExitStack):
         self.urls = dict(peers)
         self.running: dict[str, Process] = {}
         self.history: dict[str, list[Process]] = defaultdict(list)
-        self._founders = self.ids
+        self._initial_ids = self.ids
         self._settings = {"secret": SECRET, **settings}
         self._configs: dict[str, Path] = {}
         self._client_key: Path | None = None
@@ -94,7 +94,7 @@ class ProcessCluster(contextlib.ExitStack):
 
     def configure(self, peer_id: str, listed: Sequence[str] = (), **settings: Any) -> None:
         """Give a peer its own configuration file. Its peer list is ``listed``, by default the initial peers."""
-        listed = listed or self._founders
+        listed = listed or self._initial_ids
         section = {"peers": self._peer_list(listed, peer_id), "data": {"path": str(self.data(peer_id))}}
         if peer_id not in listed:
             section["router"] = {"bind": self.url(peer_id)}
@@ -165,7 +165,7 @@ class ProcessCluster(contextlib.ExitStack):
         return self.enter_context(client)
 
     def peer_client(self, peer_id: str) -> ZmqRaftPeerClient:
-        return ZmqRaftPeerClient(self.urls[peer_id], secret=SECRET, keys=self._client_key)
+        return ZmqRaftPeerClient(self.urls[peer_id], secret=SECRET, keys=self._client_key, timeout=WAIT_TIMEOUT_S)
 
     def wait_applied(self, index: int, *ids: str) -> dict[str, LogInfo]:
         """Wait until peers, by default all running ones, have applied an entry. Return their log infos."""
@@ -175,7 +175,7 @@ class ProcessCluster(contextlib.ExitStack):
 
                 def has_applied(peer_id: str = peer_id) -> bool:
                     self.check_alive()
-                    infos[peer_id] = client.request_log_info(timeout=WAIT_TIMEOUT_S)
+                    infos[peer_id] = client.request_log_info()
                     return infos[peer_id].last_applied >= index
 
                 wait_for(has_applied, f"index {index} on peer {peer_id}")
@@ -210,19 +210,25 @@ def read_log(data: Path) -> list[LogEntry]:
 
 
 class Writer(threading.Thread):
-    """A client that makes one update after another, and repeats each with the same id until it is acknowledged.
+    """A client that sends updates in a loop, and retries each with the same request id until it is acknowledged.
 
-    It can also make several ``together``, which then share a message.
+    Args:
+        urls: The URLs of the peers.
+        number: Distinguishes the data of several writers.
+        size: The size of an update in bytes.
+        batch: How many updates to submit at once, so that they share a message.
 
-    ``acknowledged`` has the index of each request id. ``error`` is the exception that ended the thread.
+    Attributes:
+        acknowledged: The index of each acknowledged update, by request id.
+        error: The exception that stopped the thread.
     """
 
-    def __init__(self, urls: Sequence[str], number: int = 0, size: int = 100, together: int = 1) -> None:
+    def __init__(self, urls: Sequence[str], number: int = 0, size: int = 100, batch: int = 1) -> None:
         super().__init__(name=f"writer {number}", daemon=True)
         self._urls = list(urls)
         self._number = number
         self._size = size
-        self._together = together
+        self._batch = batch
         self._stopping = threading.Event()
         self.acknowledged: dict[bytes, int] = {}
         self.error: BaseException | None = None
@@ -232,7 +238,7 @@ class Writer(threading.Thread):
             with ZmqRaftClient(self._urls, secret=SECRET) as client:
                 while not self._stopping.is_set():
                     data = (b"%d:%d " % (self._number, len(self.acknowledged))).ljust(self._size, b".")
-                    ids = [new_request_id() for _ in range(self._together)]
+                    ids = [new_request_id() for _ in range(self._batch)]
                     updates = [client.submit_update(data, request_id=request_id) for request_id in ids]
                     for request_id, update in zip(ids, updates, strict=True):
                         while not self._stopping.is_set():
@@ -243,7 +249,7 @@ class Writer(threading.Thread):
             self.error = error
 
     def stop(self) -> None:
-        """Stop the thread, which gives up its current update. Raise its error, if any."""
+        """Stop the thread, which abandons its current update. Raise its error, if any."""
         self._stopping.set()
         self.join(WAIT_TIMEOUT_S)
         assert not self.is_alive()
@@ -252,9 +258,9 @@ class Writer(threading.Thread):
 
 
 def check_entries(entries: Sequence[LogEntry], acknowledged: dict[bytes, int]) -> None:
-    """Check that every acknowledged update is in the log at its index, and that no update is there twice."""
+    """Check that every acknowledged update is in the log at its index, and that none occurs twice."""
     by_id = [(entry.request_id, entry.index) for entry in entries if entry.is_state]
     found = dict(by_id)
     assert len(found) == len(by_id), "an update is in the log twice"
     lost = {index: request_id for request_id, index in acknowledged.items() if found.get(request_id) != index}
-    assert not lost, f"acknowledged, but not there: {sorted(lost)}"
+    assert not lost, f"acknowledged but missing: {sorted(lost)}"

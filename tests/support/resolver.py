@@ -8,8 +8,6 @@ import struct
 from collections import Counter
 from collections.abc import Collection, Iterator
 
-__all__ = ["DOMAIN", "Resolver"]
-
 DOMAIN = ".test"
 _HEADER_SIZE = 12
 #: The record types A and AAAA, by IP version.
@@ -22,7 +20,7 @@ class Resolver:
 
     Attributes:
         records: The address of each node.
-        overrides: Addresses that only one node gets, by (querying node, queried node).
+        overrides: Addresses that are served to only one node, by (querying node, queried node).
         served: How often each override was sent.
         dropped: How many queries of each node got no response.
     """
@@ -55,10 +53,12 @@ class Resolver:
             return None
         override = self.overrides.get((source, node))
         record = override or self.records.get(node)
-        (wanted,) = struct.unpack_from("!H", query, end + 1)
+        (query_type,) = struct.unpack_from("!H", query, end + 1)
         answer = b""
-        if record and _TYPES[(address := ipaddress.ip_address(record)).version] == wanted:
-            answer = struct.pack("!HHHIH", 0xC000 | _HEADER_SIZE, wanted, 1, 0, len(address.packed)) + address.packed
+        if record and _TYPES[(address := ipaddress.ip_address(record)).version] == query_type:
+            answer = (
+                struct.pack("!HHHIH", 0xC000 | _HEADER_SIZE, query_type, 1, 0, len(address.packed)) + address.packed
+            )
             self.served[source, node] += override is not None
         header = struct.pack("!5H", _NOERROR if record else _NXDOMAIN, 1, bool(answer), 0, 0)
         return query[:2] + header + query[_HEADER_SIZE : end + 5] + answer

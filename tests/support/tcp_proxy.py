@@ -1,7 +1,6 @@
-"""TCP proxies whose connections can be cut, held up and restored.
+"""TCP proxies whose connections can be cut, stalled and restored.
 
-A proxy never changes, reorders or skips bytes within a connection. A cut loses what was on its way, as if a cable had
-been pulled.
+A proxy never changes, reorders or skips bytes within a connection. A cut loses the data in flight.
 """
 
 from __future__ import annotations
@@ -12,26 +11,24 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-__all__ = ["Link", "Links"]
-
-_PIECE_SIZE = 65536
-_PATIENCE_S = 30.0
+_CHUNK_SIZE = 65536
+_TIMEOUT_S = 30.0
 
 
 class Link:
-    """A proxy for one port. It listens on a port of its own."""
+    """A proxy for one port. It listens on `port`."""
 
     def __init__(self, target: int) -> None:
         self.target = target
         self.port = 0
         self.connections = 0
-        #: How many connections were broken or refused, plus how many pieces of data were held up.
+        #: How many connections were broken or refused, plus how many chunks of data were stalled.
         self.stopped = 0
-        #: Gets all data that clients send, in pieces.
-        self.recorder: Callable[[bytes], object] = lambda piece: None
+        #: Called with each chunk that a client sends.
+        self.recorder: Callable[[bytes], object] = lambda chunk: None
         self._cut = False
-        self._flows = asyncio.Event()
-        self._flows.set()
+        self._flowing = asyncio.Event()
+        self._flowing.set()
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -48,13 +45,13 @@ class Link:
             writer.transport.abort()
 
     async def hold(self) -> None:
-        """Hold up all data, but keep the connections."""
-        self._flows.clear()
+        """Stall all data, but keep the connections."""
+        self._flowing.clear()
 
     async def restore(self) -> None:
-        """Let connections and data pass again."""
+        """Accept connections and forward data again."""
         self._cut = False
-        self._flows.set()
+        self._flowing.set()
 
     async def close(self) -> None:
         if self._server is not None:
@@ -73,7 +70,7 @@ class Link:
             if self._cut:
                 self.stopped += 1
             else:
-                await self._pass_on(reader, writer)
+                await self._forward(reader, writer)
         except OSError:
             pass
         finally:
@@ -81,20 +78,20 @@ class Link:
             self._writers.discard(writer)
             self._tasks.discard(task)
 
-    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         other_reader, other_writer = await asyncio.open_connection("127.0.0.1", self.target)
         self._writers.add(other_writer)
         self.connections += 1
-        ways = [
+        pumps = [
             asyncio.ensure_future(self._pump(reader, other_writer, self.recorder)),
             asyncio.ensure_future(self._pump(other_reader, writer)),
         ]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for pump in pumps:
+                pump.cancel()
+            await asyncio.gather(*pumps, return_exceptions=True)
             other_writer.transport.abort()
             self._writers.discard(other_writer)
 
@@ -102,14 +99,14 @@ class Link:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        recorder: Callable[[bytes], object] = lambda piece: None,
+        recorder: Callable[[bytes], object] = lambda chunk: None,
     ) -> None:
-        while piece := await reader.read(_PIECE_SIZE):
-            recorder(piece)
-            if not self._flows.is_set():
+        while chunk := await reader.read(_CHUNK_SIZE):
+            recorder(chunk)
+            if not self._flowing.is_set():
                 self.stopped += 1
-                await self._flows.wait()
-            writer.write(piece)
+                await self._flowing.wait()
+            writer.write(chunk)
             await writer.drain()
 
 
@@ -130,7 +127,7 @@ class Links:
             with contextlib.suppress(OSError):
                 self._run(link.close())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(_PATIENCE_S)
+        self._thread.join(_TIMEOUT_S)
         self._loop.close()
 
     def open(self, target: int) -> Link:
@@ -149,5 +146,5 @@ class Links:
     def restore(self, link: Link) -> None:
         self._run(link.restore())
 
-    def _run(self, what: Coroutine[Any, Any, None]) -> None:
-        asyncio.run_coroutine_threadsafe(what, self._loop).result(_PATIENCE_S)
+    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_TIMEOUT_S)

@@ -14,9 +14,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 
-__all__ = ["MESSAGE", "Totals"]
-
-#: Asks for the total and the index of the last entry in it.
+#: Requests the total and the index of the last entry in it.
 MESSAGE = b"total"
 
 

@@ -1,7 +1,6 @@
-"""Clients of both kinds that write at the same time, and record the answers.
+"""Concurrent writers of both implementations, which record the acknowledgements.
 
-They repeat each update with the same id until it is acknowledged. So in the end, every update must be in the log
-exactly once.
+They retry each update with the same request id until it is acknowledged, so it must be in the log exactly once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Deselect the tests that this machine cannot run, and say why."""
+"""Deselect the tests that this machine cannot run, and report why."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An entry that the state machine cannot apply does not stop a cluster for good."""
+"""An entry that the state machine cannot apply does not stop a cluster permanently."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class TotalsCluster(ProcessCluster):
 
     command = (sys.executable, totals.__file__)
 
-    def wait_until_a_majority_fails(self) -> list[str]:
-        """Wait until two peers have ended by themselves, and stop the third. Return what each has logged."""
+    def wait_for_majority_failure(self) -> list[str]:
+        """Wait until two peers have exited, and stop the third. Return their logs."""
         peers = list(self.running.values())
         self.running.clear()
-        wait_for(lambda: sum(peer.poll() is not None for peer in peers) >= 2, "the end of a majority")
+        wait_for(lambda: sum(peer.poll() is not None for peer in peers) >= 2, "a majority to exit")
         for peer in peers:
             peer.stop()
         return ["\n".join(peer.log) for peer in peers]
@@ -42,21 +42,21 @@ class TotalsCluster(ProcessCluster):
         return states
 
 
-def test_a_cluster_skips_an_entry_on_which_its_state_machine_fails(tmp_path: Path) -> None:
+def test_skip_recovers_from_poison_entry(tmp_path: Path) -> None:
     with TotalsCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         updates = [client.submit_update(b"%d" % number) for number in range(1, 101)]
         cluster.wait_applied(max(update.result(WAIT_TIMEOUT_S) for update in updates))
         bad = client.submit_update(BAD)
-        cluster.wait_until_a_majority_fails()
+        cluster.wait_for_majority_failure()
         named: set[str] = set()
         # After a few starts, every peer has the entry, and one of them has named it in its log.
         while not named or not all(cluster.has_bad_entry(peer_id) for peer_id in cluster.ids):
             cluster.begin()
-            for said in cluster.wait_until_a_majority_fails():
-                assert said.count("stopped: ") <= 1
-                named |= set(re.findall(r"zmqraft data skip \S+ (\d+)", said))
+            for log in cluster.wait_for_majority_failure():
+                assert log.count("stopped: ") <= 1
+                named |= set(re.findall(r"zmqraft data skip \S+ (\d+)", log))
         (index,) = named
         advice = run_command("doctor", "-c", cluster.config)
         assert advice.returncode == 3

@@ -1,4 +1,4 @@
-"""What somebody sees who records all traffic of a cluster. The cluster has a network namespace of its own."""
+"""What an eavesdropper can read. The cluster runs in its own network namespace, where all packets are captured."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ALL_PROTOCOLS = 3
 
 @pytest.mark.namespace
 @pytest.mark.parametrize("has_keys", [False, True])
-def test_only_with_keys_traffic_is_secret(tmp_path: Path, has_keys: bool) -> None:
+def test_keys_encrypt_all_traffic(tmp_path: Path, has_keys: bool) -> None:
     captured = tmp_path / "captured"
     command = ["unshare", "--map-root-user", "--net", sys.executable, __file__, tmp_path, str(has_keys), captured]
     run_checked(*command, timeout=5 * WAIT_TIMEOUT_S)
@@ -35,7 +35,7 @@ def test_only_with_keys_traffic_is_secret(tmp_path: Path, has_keys: bool) -> Non
 @contextlib.contextmanager
 def recording(path: Path) -> Iterator[None]:
     """Write all packets on the loopback interface to a file."""
-    is_over = threading.Event()
+    stopped = threading.Event()
 
     def record() -> None:
         with path.open("wb") as file:
@@ -43,7 +43,7 @@ def recording(path: Path) -> Iterator[None]:
                 try:
                     file.write(packets.recv(1 << 17))
                 except TimeoutError:
-                    if is_over.is_set():
+                    if stopped.is_set():
                         return
 
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL_PROTOCOLS)) as packets:
@@ -54,7 +54,7 @@ def recording(path: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            is_over.set()
+            stopped.set()
             thread.join()
 
 

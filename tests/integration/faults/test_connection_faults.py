@@ -124,25 +124,25 @@ class SlowLink:
             back.join()
 
     def _pump(self, source: socket.socket, target: socket.socket) -> None:
-        pieces: queue.SimpleQueue[tuple[float, bytes]] = queue.SimpleQueue()
+        chunks: queue.SimpleQueue[tuple[float, bytes]] = queue.SimpleQueue()
 
         def read() -> None:
             with contextlib.suppress(OSError):
-                while piece := source.recv(16384):
-                    self.size += len(piece)
-                    pieces.put((time.monotonic() + self.delay_s, piece))
-            pieces.put((0.0, b""))
+                while chunk := source.recv(16384):
+                    self.size += len(chunk)
+                    chunks.put((time.monotonic() + self.delay_s, chunk))
+            chunks.put((0.0, b""))
 
         threading.Thread(target=read, daemon=True).start()
         with contextlib.suppress(OSError):
-            for due, piece in iter(pieces.get, (0.0, b"")):
-                time.sleep(max(due - time.monotonic(), 2 * len(piece) / LARGE))
-                target.sendall(piece)
+            for due, chunk in iter(chunks.get, (0.0, b"")):
+                time.sleep(max(due - time.monotonic(), 2 * len(chunk) / LARGE))
+                target.sendall(chunk)
             target.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.mark.parametrize("kind", ["blocking", "asyncio"])
-def test_a_client_gets_past_a_hung_name_and_dead_addresses(tmp_path: Path, dns: Resolver, kind: str) -> None:
+def test_client_skips_hung_lookup_and_dead_addresses(tmp_path: Path, dns: Resolver, kind: str) -> None:
     (port,), clients = free_ports(1), Clients(kind)
     dns.records = {"hung.test": None, "peer.test": ["::1", "127.0.0.9", "127.0.0.1"]}
 
@@ -158,7 +158,7 @@ def test_a_client_gets_past_a_hung_name_and_dead_addresses(tmp_path: Path, dns: 
 @pytest.mark.parametrize(
     ("record", "address"), [(["127.0.0.2"], "127.0.0.2"), (socket.EAI_AGAIN, "127.0.0.1"), (None, "127.0.0.1")]
 )
-def test_a_link_reconnects_to_the_new_or_last_known_address(dns: Resolver, record: Any, address: str) -> None:
+def test_link_reconnects_to_new_or_last_known_address(dns: Resolver, record: Any, address: str) -> None:
     (port,) = free_ports(1)
     dns.records["peer.test"] = ["127.0.0.1"]
     with link_to(f"tcp://peer.test:{port}") as link:
@@ -180,7 +180,7 @@ def test_a_link_reconnects_to_the_new_or_last_known_address(dns: Resolver, recor
     assert routing_id != first[0][0]
 
 
-def test_resets_do_not_keep_a_link_at_a_stalled_address(dns: Resolver) -> None:
+def test_reset_leaves_stalled_address(dns: Resolver) -> None:
     (port,) = free_ports(1)
     dns.records["peer.test"] = ["127.0.0.1", "127.0.0.2"]
     with socket.create_server(("127.0.0.1", port)), link_to(f"tcp://peer.test:{port}") as link:
@@ -190,7 +190,7 @@ def test_resets_do_not_keep_a_link_at_a_stalled_address(dns: Resolver) -> None:
 
 
 @pytest.mark.parametrize(("other", "is_exposed"), [(["192.0.2.1"], True), (["127.0.0.1"], False), ([], False)])
-def test_a_loopback_name_is_widened_only_for_remote_peers(
+def test_loopback_name_binds_wildcard_only_with_remote_peers(
     dns: Resolver, monkeypatch: pytest.MonkeyPatch, other: list[str], is_exposed: bool
 ) -> None:
     (port,) = free_ports(1)
@@ -202,7 +202,7 @@ def test_a_loopback_name_is_widened_only_for_remote_peers(
     assert bound == [f"tcp://{'0.0.0.0' if is_exposed else '127.0.1.1'}:{port}"]
 
 
-def test_a_peer_waits_for_its_name_and_binds_all_local_addresses(tmp_path: Path, dns: Resolver) -> None:
+def test_peer_waits_for_dns_and_binds_all_local_addresses(tmp_path: Path, dns: Resolver) -> None:
     (port,) = free_ports(1)
 
     def publish() -> None:
@@ -215,17 +215,17 @@ def test_a_peer_waits_for_its_name_and_binds_all_local_addresses(tmp_path: Path,
             socket.create_connection((address, port)).close()
 
 
-def test_a_handshake_may_take_longer_than_the_timeout(tmp_path: Path) -> None:
+def test_handshake_may_exceed_timeout(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1, keys=tmp_path / "keys") as (peer,):
-        place, key = peer.url.split("?")
+        address, key = peer.url.split("?")
         with (
-            serving(SlowLink(int(place.rpartition(":")[2]), delay_s=0.15)) as url,
+            serving(SlowLink(int(address.rpartition(":")[2]), delay_s=0.15)) as url,
             ZmqRaftClient(f"{url}?{key}", secret=SECRET, keys=peer.settings.keys) as client,
         ):
             assert client.request_update(None, b"x", timeout=WAIT_TIMEOUT_S)
 
 
-def test_a_large_entry_crosses_a_slow_link_once(tmp_path: Path) -> None:
+def test_large_entry_crosses_slow_link_once(tmp_path: Path) -> None:
     rpc, pub = map(SlowLink, free_ports(2))
     with serving(rpc) as url, serving(pub) as pub_url:
         broadcast = BroadcastSettings(url=pub_url, bind=f"tcp://127.0.0.1:{pub.port}")
@@ -243,7 +243,7 @@ def test_a_large_entry_crosses_a_slow_link_once(tmp_path: Path) -> None:
     assert (rpc.size // LARGE, pub.size // LARGE) == (2, 1)
 
 
-def test_a_large_value_reaches_clients_and_observers_once(tmp_path: Path) -> None:
+def test_large_value_reaches_clients_and_observers_once(tmp_path: Path) -> None:
     link, observed = SlowLink(*free_ports(1)), KeyValue()
     with (
         serving(link) as url,
@@ -258,7 +258,9 @@ def test_a_large_value_reaches_clients_and_observers_once(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("client_type", [ZmqRaftClient, ZmqRaftPeerClient])
-def test_errors_report_what_was_observed(dns: Resolver, client_type: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_timeout_errors_describe_connection_state(
+    dns: Resolver, client_type: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     dead, silent = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
 
     def problem(client: ZmqRaftClient) -> str:
@@ -278,7 +280,7 @@ def test_errors_report_what_was_observed(dns: Resolver, client_type: Any, caplog
     assert not [message for message in caplog.messages if "key" in message or "secret" in message]
 
 
-def test_doctor_reports_a_member_that_cannot_reach_another(tmp_path: Path, dns: Resolver) -> None:
+def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> None:
     settings = cluster_settings(tmp_path, 3)
     with contextlib.ExitStack() as stack:
         peers = [stack.enter_context(build_peer(each)) for each in settings]
@@ -293,5 +295,5 @@ def test_doctor_reports_a_member_that_cannot_reach_another(tmp_path: Path, dns: 
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
         stack.enter_context(build_peer(settings[0]))
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
-        wanted = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
-        wait_for(lambda: any(wanted in each.message for each in run_checks(probe_cluster(address))), "the finding")
+        text = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
+        wait_for(lambda: any(text in each.message for each in run_checks(probe_cluster(address))), "the finding")

@@ -1,10 +1,10 @@
-"""If fdatasync fails, the peer stops at once and loses nothing. strace injects the failure.
+"""If fdatasync fails, the peer stops immediately and loses nothing. strace injects the failure.
 
 Only one call fails, and the next ones would succeed, as after the kernel has dropped what it could not write.
 
     ZMQRAFT_FAULTS=all pytest tests/integration/faults/test_failing_sync.py -s
 
-lets each of the first 50 calls fail (default: some of them), and prints how long the peer took to stop.
+fails each of the first 50 calls (default: some of them), and prints how long the peer took to stop.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ def strace(call: int, output: Path) -> list[str]:
     return ["strace", "-D", "-f", "-q", "-ttt", *options, "-o", str(output)]
 
 
-def seconds_to_the_end(output: Path) -> float:
-    """Return how long the program ran after the first failed call."""
+def seconds_to_exit(output: Path) -> float:
+    """Return how long the process ran after the first failed call."""
 
     def lines() -> list[tuple[float, str]]:
         found = map(_LINE.match, output.read_text().splitlines())
         return [(float(line["time"]), line["what"]) for line in found if line is not None]
 
-    # strace may end a little later than the program.
-    wait_for(lambda: any("exited with 1" in what for _, what in lines()), "the end in the output of strace")
+    # strace may exit a little later than the process.
+    wait_for(lambda: any("exited with 1" in what for _, what in lines()), "the exit in the output of strace")
     failed = min(time for time, what in lines() if "EIO" in what)
     return max(time for time, what in lines() if "exited with" in what) - failed
 
 
 @pytest.mark.strace
 @pytest.mark.timeout(600)
-def test_a_failed_sync(tmp_path: Path) -> None:
+def test_failed_sync_stops_peer_without_data_loss(tmp_path: Path) -> None:
     acknowledged: dict[bytes, int] = {}
-    took: list[float] = []
+    delays: list[float] = []
     with ProcessCluster(tmp_path, 1, indexFileCapacity=64) as cluster:
         for call, size in [*((call, 100) for call in CALLS), (12, LARGE)]:
             output = tmp_path / f"strace-{call}-{size}"
@@ -62,10 +62,10 @@ def test_a_failed_sync(tmp_path: Path) -> None:
             writer.stop()
             acknowledged |= writer.acknowledged
             assert peer.has_logged("Input/output error"), peer
-            took.append(seconds_to_the_end(output))
+            delays.append(seconds_to_exit(output))
             with socket.socket() as probe:
                 assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0
-        # No round repairs the data. Each starts with what the previous one has left.
+        # No round repairs the data. Each starts with the files of the previous one.
         cluster.start()
         client = cluster.client()
         for request_id, index in list(acknowledged.items())[::10]:
@@ -74,6 +74,6 @@ def test_a_failed_sync(tmp_path: Path) -> None:
         check_entries(cluster.entries("1"), acknowledged)
     assert len(acknowledged) > max(CALLS)
     print(
-        f"{len(took)} failed syncs, {len(acknowledged)} acknowledged updates; from the failed call to the end of the "
-        f"process: {max(took):.3f} s at most"
+        f"{len(delays)} failed syncs, {len(acknowledged)} acknowledged updates; from the failed call to the exit: "
+        f" {max(delays):.3f} s at most"
     )

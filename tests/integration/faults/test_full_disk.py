@@ -32,7 +32,7 @@ def fill(disk: Path, free_kib: int) -> Path:
 
 
 def refusal(client: ZmqRaftClient) -> str:
-    """Make updates until one is refused for lack of space. Return the error message."""
+    """Send updates until one is refused for lack of space. Return the error message."""
     reasons: list[str] = []
 
     def is_refused() -> bool:
@@ -47,30 +47,30 @@ def refusal(client: ZmqRaftClient) -> str:
 
 
 @pytest.mark.loop_file_system
-def test_updates_are_refused_before_the_disk_is_full(tmp_path: Path) -> None:
+def test_rejects_updates_before_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path), ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.client()
-        client.request_update(None, b"there is room")
+        client.request_update(None, b"before")
         ballast = fill(tmp_path / "data/1", free_kib=6000)
         assert "nearly full" in refusal(client)
         advice = run_command("doctor", "-c", cluster.config)
         assert (advice.returncode, b"The disk of 1 is nearly full: " in advice.stdout) == (3, True), advice
         ballast.unlink()
-        taken: list[int] = []
+        accepted: list[int] = []
 
-        def is_taken() -> bool:
+        def is_accepted() -> bool:
             with contextlib.suppress(DiskFullError):
-                taken.append(client.request_update(None, b"there is room again"))
-            return bool(taken)
+                accepted.append(client.request_update(None, b"after"))
+            return bool(accepted)
 
-        wait_for(is_taken, "an update that is taken")
-        cluster.check_logs(taken[0], {})
+        wait_for(is_accepted, "an accepted update")
+        cluster.check_logs(accepted[0], {})
 
 
 @pytest.mark.loop_file_system
-def test_a_leader_without_room_hands_over_and_a_follower_comes_back_from_a_full_disk(tmp_path: Path) -> None:
-    """The cluster accepts updates all the time, since two of three peers have space."""
+def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
+    """A leader with a full disk transfers leadership, and the peer recovers once there is free space."""
     with small_disk(tmp_path), ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         writer = Writer(cluster.urls.values(), size=50_000)
@@ -84,6 +84,6 @@ def test_a_leader_without_room_hands_over_and_a_follower_comes_back_from_a_full_
         ballast.unlink()
         full.wait_logged("there is room again; starting")
         writer.stop()
-        last = cluster.client().request_update(None, b"there is room again")
+        last = cluster.client().request_update(None, b"after")
         assert full.poll() is None
         cluster.check_logs(last, writer.acknowledged)

@@ -1,4 +1,4 @@
-"""Hostile clients against peers that are processes."""
+"""Hostile clients against peer processes."""
 
 from __future__ import annotations
 
@@ -24,19 +24,17 @@ from zmqraft.protocol.keys import Keys
 DESCRIPTORS = 200
 #: Runs a command with a low limit of file descriptors.
 FEW_DESCRIPTORS = ("sh", "-c", f'ulimit -n {DESCRIPTORS} && exec "$@"', "sh")
-
-
-#: How many programs with unknown keys try to connect.
-STRANGERS = 50
+#: The number of clients with unknown keys.
+UNKNOWN_CLIENTS = 50
 
 
 def dropped(client: ZmqRaftClient) -> Counter[str]:
-    """Return what the peer of a client has dropped, by reason."""
+    """Return the drop counters of a client's peer, by reason."""
     (status,) = client.request(Protocols.PEER_STATUS)
     return Counter(status["dropped"])
 
 
-def test_idle_connections_do_not_stop_a_cluster(tmp_path: Path) -> None:
+def test_survives_file_descriptor_exhaustion(tmp_path: Path) -> None:
     """The connections use up all file descriptors of the peers, whose logs then need new files."""
     with ProcessCluster(tmp_path, 3, indexFileCapacity=64) as cluster:
         cluster.start(prefix=FEW_DESCRIPTORS)
@@ -48,28 +46,28 @@ def test_idle_connections_do_not_stop_a_cluster(tmp_path: Path) -> None:
         # The second client needs a new connection.
         for each in (client, cluster.client()):
             assert len(list(each.request_updates(b"%d" % number for number in range(300)))) == 300
-        assert {peer_id: peer.poll() for peer_id, peer in cluster.running.items()} == dict.fromkeys("123")
+        cluster.check_alive()
         wait_for(lambda: dropped(client)["too many connections"], "a count of the connections that were closed")
         cluster.stop()
 
 
-def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) -> None:
-    """They send nothing or nonsense instead of a handshake, or have unknown keys."""
+def test_unauthenticated_connections_use_bounded_memory(tmp_path: Path) -> None:
+    """They send nothing or garbage instead of a handshake, or have unknown keys."""
     random = Random(1)
     greeting = b"\xff" + bytes(8) + b"\x7f\3\0CURVE".ljust(55, b"\0")
     with ProcessCluster(tmp_path, 1, has_keys=True) as cluster:
         cluster.start()
         port, worker = cluster.ports["1"], cluster.client()
         context = cluster.enter_context(zmq.Context())
-        for _ in range(STRANGERS):
-            stranger = cluster.enter_context(context.socket(zmq.DEALER))
-            stranger.linger = 0
-            stranger.curve_publickey, stranger.curve_secretkey = zmq.curve_keypair()
-            stranger.curve_serverkey = z85.encode(bytes.fromhex(Keys(cluster.keys / "1").public))
-            stranger.connect(f"tcp://127.0.0.1:{port}")
+        for _ in range(UNKNOWN_CLIENTS):
+            dealer = cluster.enter_context(context.socket(zmq.DEALER))
+            dealer.linger = 0
+            dealer.curve_publickey, dealer.curve_secretkey = zmq.curve_keypair()
+            dealer.curve_serverkey = z85.encode(bytes.fromhex(Keys(cluster.keys / "1").public))
+            dealer.connect(f"tcp://127.0.0.1:{port}")
 
         def attack(count: int) -> int:
-            """Return the memory of the peer after so many connections, with updates in between."""
+            """Return the memory of the peer after ``count`` connections, with updates in between."""
             for number in range(count):
                 connection = socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)
                 connection.sendall((b"", greeting, greeting + random.randbytes(300))[number % 3])
@@ -83,12 +81,12 @@ def test_strangers_do_not_fill_the_memory_of_a_peer_with_keys(tmp_path: Path) ->
 
         before = attack(300)
         assert attack(1200) - before < 16 * 1024
-        wait_for(lambda: dropped(worker)["refused connection"] >= STRANGERS, "the refusals")
+        wait_for(lambda: dropped(worker)["refused connection"] >= UNKNOWN_CLIENTS, "the refusals")
         cluster.stop()
 
 
 @pytest.mark.parametrize("flood", FLOODS)
-def test_a_flood_harms_nobody(tmp_path: Path, flood: Callable[[str], Iterator[None]]) -> None:
+def test_flood_does_not_disrupt_cluster(tmp_path: Path, flood: Callable[[str], Iterator[None]]) -> None:
     """Other clients are served, no peer needs much more memory, and the leader stays the same."""
     with ProcessCluster(tmp_path, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
         cluster.start()

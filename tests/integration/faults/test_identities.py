@@ -1,4 +1,4 @@
-"""When a mistake connects peers or clients of different clusters, it is reported. All run in this process."""
+"""Misconfigurations that connect different clusters are reported. All peers run in this process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WRONG_S = 1.5
 
 
 class Peers:
-    """The urls of the peers "1" to "3", and what all running ones have logged."""
+    """The URLs of the peers "1" to "3", and their log messages."""
 
     def __init__(self, directory: Path, log: pytest.LogCaptureFixture, stack: contextlib.ExitStack) -> None:
         self.directory = directory
@@ -76,13 +76,11 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
     peers.start("1")
     peers.start("2")
     peers.start("3", folder="other", secret="another")
-    wait_for(
-        lambda: all(peers.has_logged(each, "wrong secret") for each in "123"), "warnings of the peers that are asked"
-    )
+    wait_for(lambda: all(peers.has_logged(each, "wrong secret") for each in "123"), "warnings of the receivers")
     assert all(peers.has_logged(each, "ignoring peer '3'") for each in "12")
     urls = (peers.urls["1"], peers.urls["2"])
     silent = [f"the peer at {url} accepts connections but does not respond" for url in urls]
-    wait_for(lambda: any(text in caplog.text for text in silent), "a warning of the peer that asks")
+    wait_for(lambda: any(text in caplog.text for text in silent), "a warning of the sender")
     with ZmqRaftClient(urls[0], secret="another") as client:
         update = client.submit_update(b"x")
         wait_for(lambda: peers.has_logged("1", "ignoring a client, which has a wrong secret"), "a warning of its peer")
@@ -102,7 +100,7 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
     assert "does not respond" in warning
 
 
-def test_a_copy_of_a_data_directory(peers: Peers, tmp_path: Path) -> None:
+def test_copied_data_directory(peers: Peers, tmp_path: Path) -> None:
     first, _, copied = (peers.start(peer_id) for peer_id in "123")
     first.update(b"x").result(WAIT_TIMEOUT_S)
     wait_for(lambda: copied.is_admitted, "the bootstrap")

@@ -28,7 +28,7 @@ def test_kills_at_random_times(tmp_path: Path, seed: int) -> None:
     kills = 0
     with ProcessCluster(tmp_path, 3, indexFileCapacity=256) as cluster:
         cluster.start()
-        writers = [Writer(cluster.urls.values(), number, together=1 + 49 * number) for number in range(WRITERS)]
+        writers = [Writer(cluster.urls.values(), number, batch=1 + 49 * number) for number in range(WRITERS)]
         for writer in writers:
             writer.start()
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from support.local_cluster import wait_for
 from support.process_cluster import ProcessCluster, Writer, check_entries
 
 
-def test_a_majority_whose_data_is_deleted_acknowledges_nothing_more(tmp_path: Path) -> None:
+def test_majority_with_deleted_data_stops_acknowledging(tmp_path: Path) -> None:
     """One peer loses its log, and another one all data."""
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
@@ -32,10 +31,8 @@ def test_a_majority_whose_data_is_deleted_acknowledges_nothing_more(tmp_path: Pa
         assert peer.has_logged("delete the whole data directory"), peer
         shutil.rmtree(tmp_path / "data/1")
         cluster.start("1", "2")
-        wait_for(
-            lambda: all(cluster.running[each].has_logged("is recovering: waiting for a leader") for each in "12"),
-            "both empty peers to wait",
-        )
+        for peer_id in "12":
+            cluster.running[peer_id].wait_logged("is recovering: waiting for a leader")
         writer.stop()
         cluster.stop("3")
         entries = cluster.entries("3")

@@ -17,12 +17,12 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.loading import load_settings
 
-#: The timeout of replies. It is longer than any election, so `counters.searches` shows whether a client waited for it.
+#: The response timeout. It is longer than any election, so `counters.searches` shows whether a client waited for it.
 TIMEOUT_S = 20.0
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
-def test_no_client_waits_for_a_reply_of_the_lost_leader(tmp_path: Path, number: signal.Signals) -> None:
+def test_clients_fail_over_without_waiting_for_timeout(tmp_path: Path, number: signal.Signals) -> None:
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start("1", "2")
         peer = cluster.enter_context(build_peer(load_settings(cluster.config, id="3")))
@@ -37,7 +37,7 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             embedded = peer._host.local_updates._client
             assert embedded is not None
             embedded._session._timeout_s = TIMEOUT_S
-            _lead_elsewhere(peer)
+            _transfer_leadership_away(peer)
             for update in (blocking.submit_update(b"before"), peer.update(b"before")):
                 await asyncio.wrap_future(update)
             await client.request_update(None, b"before")
@@ -52,13 +52,13 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             assert [client.counters.searches, blocking.counters.searches, embedded.counters.searches] == before
 
 
-def _lead_elsewhere(peer: ZmqRaft) -> None:
-    """Make one of the other processes the leader, since this one has to stay."""
+def _transfer_leadership_away(peer: ZmqRaft) -> None:
+    """Make one of the other processes the leader, since this one cannot be killed."""
 
-    def leads_elsewhere() -> bool:
+    def has_other_leader() -> bool:
         if peer.state == "leader":
             with contextlib.suppress(RequestTimeoutError, zmqraft.errors.NotLeaderError):
                 peer.transfer_leadership().result(TIMEOUT_S)
         return peer.leader_id not in (None, peer.id)
 
-    wait_for(leads_elsewhere, "another leader")
+    wait_for(has_other_leader, "another leader")

@@ -1,4 +1,4 @@
-"""Applications with default settings survive what real networks do: DNS, NAT, firewalls, and slow links.
+"""Applications with default settings tolerate real networks: DNS, NAT, firewalls, and slow links.
 
 A busy machine can cause an election at any time, so no test fails because of one. The simulator checks the timing.
 """
@@ -20,8 +20,8 @@ from support.namespaces import PORT, Connection, NamespaceNetwork
 
 pytestmark = pytest.mark.network
 
-USERS = ("observer", "client", "subscriber")
-NODES = (*"abc", *USERS)
+CLIENTS = ("observer", "client", "subscriber")
+NODES = (*"abc", *CLIENTS)
 #: Far more than the 3 s in which a dead connection must be noticed, and less than TCP needs by itself.
 RECONNECT_S = 20.0
 LARGE_BYTES = 4_000_000
@@ -47,7 +47,7 @@ def apps(tmp_path: Path, network: NamespaceNetwork, stack: contextlib.ExitStack)
 # --- names and addresses --------------------------------------------------------------------------------------------
 
 
-def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+def test_member_behind_stale_dns_record_counts_once(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     network = NamespaceNetwork("abcde", stack)
     apps = stack.enter_context(KeyValueCluster(tmp_path, network, "abcde"))
     apps.begin(*"abcde")
@@ -64,22 +64,20 @@ def test_a_member_at_the_old_address_of_another_counts_once(tmp_path: Path, stac
     apps.begin(y)
     apps.wait([y], "status()")
     majority = apps.urls.keys() - {leader, x}
-    cut = network.block([way for one in (leader, x) for other in majority for way in ((one, other), (other, one))])
+    cut = network.block([route for one in (leader, x) for other in majority for route in ((one, other), (other, one))])
     assert not apps.put(leader, "minority", timeout=2), "two of five peers committed a write"
     assert apps.put(y, "majority")
     cut.lift()
     apps.wait("abcde", "'majority' in kv")
 
 
-def test_a_silent_resolver_does_not_stall_established_connections(
-    network: NamespaceNetwork, apps: KeyValueCluster
-) -> None:
+def test_dns_outage_does_not_stall_connections(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     apps.begin(*NODES)
     *alive, gone = apps.settle()
     with network.resolver.outage(NODES):
         apps.kill(gone)
         wait_for(lambda: any(network.resolver.dropped[node] for node in alive), "a query for the dead peer")
-        # If each write waited for a query to time out, these would take longer than they may.
+        # If each write waited for a query to time out, these would miss the deadline.
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         for _ in range(25):
             apps.settle()
@@ -88,14 +86,14 @@ def test_a_silent_resolver_does_not_stall_established_connections(
     apps.settle()
 
 
-def test_a_peer_whose_own_name_is_loopback_is_reachable(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+def test_own_name_resolves_to_loopback(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     """Debian and Ubuntu resolve the machine's own name to 127.0.1.1."""
     network.resolver.overrides.update({(node, node): "127.0.1.1" for node in "abc"})
     apps.begin(*"abc")
     apps.settle()
 
 
-def test_names_with_only_an_ipv6_address(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+def test_ipv6_only_names(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     if not Path("/proc/net/if_inet6").exists():
         pytest.skip("this kernel has no IPv6")
     for number, node in enumerate(NODES, 1):
@@ -105,7 +103,7 @@ def test_names_with_only_an_ipv6_address(network: NamespaceNetwork, apps: KeyVal
     apps.settle()
 
 
-def test_a_peer_behind_nat_does_not_need_its_public_address(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+def test_nat_without_hairpinning(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     """The port is forwarded only for packets from outside: there is no hairpinning."""
     rule = f'type nat hook prerouting priority -100; iif "eth0" tcp dport {PORT} redirect to :9000;'
     for node in "abc":
@@ -121,8 +119,8 @@ def test_a_peer_behind_nat_does_not_need_its_public_address(network: NamespaceNe
 
 def connections_between(network: NamespaceNetwork, peers: list[str]) -> set[Connection]:
     """Wait until each peer has connected to each of the others, and return these connections."""
-    ways = set(itertools.permutations(peers, 2))
-    wait_for(lambda: ways <= {(each.source, each.target) for each in network.connections(*peers)}, "all connections")
+    routes = set(itertools.permutations(peers, 2))
+    wait_for(lambda: routes <= {(each.source, each.target) for each in network.connections(*peers)}, "all connections")
     return {each for each in network.connections(*peers) if each.target in peers}
 
 
@@ -154,14 +152,12 @@ def test_idle_followers_replace_dead_connections(network: NamespaceNetwork, apps
     assert apps.put(followers[0], "after", timeout=RECONNECT_S)
 
 
-def test_observers_clients_and_subscribers_replace_dead_connections(
-    network: NamespaceNetwork, apps: KeyValueCluster
-) -> None:
+def test_clients_replace_dead_connections(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     apps.begin(*NODES)
     apps.settle()
     wait_for(lambda: any(each.target_port != PORT for each in network.connections("subscriber")), "a subscription")
-    dead = network.connections(*USERS)
-    assert {each.source for each in dead} == set(USERS)
+    dead = network.connections(*CLIENTS)
+    assert {each.source for each in dead} == set(CLIENTS)
     network.forget(dead)
     # Without keepalive, the timeouts of requests would close these connections, too, but only after 10 s.
     wait_until_closed(network, dead, 7.0)
@@ -175,7 +171,7 @@ def test_observers_clients_and_subscribers_replace_dead_connections(
 
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_a_round_trip_of_150_ms(network: NamespaceNetwork, apps: KeyValueCluster, has_keys: bool) -> None:
+def test_150_ms_round_trip(network: NamespaceNetwork, apps: KeyValueCluster, has_keys: bool) -> None:
     network.delay(0.15)
     if has_keys:
         apps.create_keys()
@@ -216,7 +212,7 @@ def put_large(apps: KeyValueCluster, node: str) -> None:
 
 
 @pytest.mark.parametrize(("writer", "copies"), [("leader", 2), ("follower", 3), ("client", 3)])
-def test_a_large_write_crosses_each_slow_link_once(
+def test_large_write_crosses_each_slow_link_once(
     network: NamespaceNetwork, apps: KeyValueCluster, stack: contextlib.ExitStack, writer: str, copies: int
 ) -> None:
     nodes = [*"abc", "client"] if writer == "client" else [*"abc"]
@@ -231,13 +227,13 @@ def test_a_large_write_crosses_each_slow_link_once(
     assert_copies(apps, nodes, copies, write)
 
 
-def test_a_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+def test_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     apps.begin(*"abc", "observer", "subscriber")
     with network.limited("observer", RATE_KBIT // 8), network.limited("subscriber", RATE_KBIT // 8):
         assert_copies(apps, ["observer", "subscriber"], 2, lambda: put_large(apps, "a"))
 
 
-def test_a_large_value_reaches_a_wiped_peer_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+def test_large_value_reaches_wiped_peer_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
     apps.begin(*"abc")
     leader, _, node = apps.settle()
     put_large(apps, leader)

@@ -1,4 +1,4 @@
-"""Peers that start with an empty disk never cost an acknowledged write, and join without an operator."""
+"""Peers that start with an empty disk never lose an acknowledged write, and join without an operator."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from support.applications import KeyValueCluster
 
-#: How long a write gets that must not be acknowledged. On a slow machine, the check is only weaker.
+#: The timeout of a write that must not be acknowledged. On a slow machine, the check is only weaker.
 REFUSED_S = 2.0
 
 
@@ -19,7 +19,7 @@ def apps(tmp_path: Path) -> Iterator[KeyValueCluster]:
         yield applications
 
 
-def test_a_wiped_peer_does_not_vote_until_it_has_recovered(apps: KeyValueCluster) -> None:
+def test_wiped_peer_does_not_vote_until_recovered(apps: KeyValueCluster) -> None:
     apps.begin(*"abc")
     apps.settle()
     apps.kill("c")
@@ -38,7 +38,7 @@ def test_a_wiped_peer_does_not_vote_until_it_has_recovered(apps: KeyValueCluster
 
 
 @pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_editing_the_peer_list_grows_the_cluster(apps: KeyValueCluster, has_keys: bool) -> None:
+def test_edited_peer_list_grows_cluster(apps: KeyValueCluster, has_keys: bool) -> None:
     if has_keys:
         apps.create_keys()
     apps.begin("a", listed="a")

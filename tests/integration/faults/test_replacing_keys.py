@@ -1,4 +1,4 @@
-"""Every kind of key is replaced while a cluster is busy, in the steps of docs/security.md, and peers move."""
+"""Key rotation under load, following docs/security.md, and address changes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import split_key, with_key
 
-#: How many updates a second to aim at. A slow machine may take longer.
+#: The target rate in updates per second.
 RATE = 500
 
 
 class Load(threading.Thread):
-    """A program that makes updates all the time. None of them may fail."""
+    """A client that sends updates continuously. None of them may fail."""
 
     def __init__(self, cluster: ProcessCluster, key: str) -> None:
         super().__init__(daemon=True)
@@ -28,12 +28,12 @@ class Load(threading.Thread):
         self._client = ZmqRaftClient(
             urls, secret=SECRET, keys=cluster.keys / key, timeout=WAIT_TIMEOUT_S, heartbeat_interval=0.5
         )
-        self._ending = threading.Event()
+        self._stopping = threading.Event()
         self._updates: list[Future[int]] = []
 
     def run(self) -> None:
         began = time.monotonic()
-        while not self._ending.wait(max(began + len(self._updates) / RATE - time.monotonic(), 0.0)):
+        while not self._stopping.wait(max(began + len(self._updates) / RATE - time.monotonic(), 0.0)):
             self._updates.append(self._client.submit_update(b"load"))
 
     def __enter__(self) -> Load:
@@ -42,7 +42,7 @@ class Load(threading.Thread):
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._ending.set()
+        self._stopping.set()
         self.join(WAIT_TIMEOUT_S)
         wait(self._updates, 2 * WAIT_TIMEOUT_S)
         self._client.close()
@@ -55,42 +55,42 @@ class Load(threading.Thread):
                 update.result()
 
     def wait_until_known(self, url: str) -> None:
-        """Wait until the program has heard of the new key of a peer."""
+        """Wait until the client has learned the new key of a peer."""
         wait_for(lambda: url in self._client._session._peers.urls, f"{url} in the client")
 
     def wait_for_more(self) -> None:
-        """Wait until updates succeed that begin from now on."""
+        """Wait until updates that are submitted from now on succeed."""
         position = len(self._updates)
         wait_for(lambda: len(self._updates) > position + 10 and self._updates[position + 10].done(), "more updates")
         self.check()
 
 
-def forget(keys: Path, name: str) -> None:
+def revoke(keys: Path, name: str) -> None:
     """Remove a line from the authorized keys."""
     path = keys / AUTHORIZED_NAME
     lines = path.read_text().splitlines(keepends=True)
     path.write_text("".join(line for line in lines if not line.endswith(f" {name}\n")))
 
 
-def tell_addresses(cluster: ProcessCluster, admin: str) -> None:
-    """Tell the cluster the addresses in its configuration file."""
+def update_addresses(cluster: ProcessCluster, admin: str) -> None:
+    """Update the members' addresses from the configuration file."""
     arguments = ("--timeout", str(WAIT_TIMEOUT_S), "--keys", cluster.keys / admin)
     result = run_command("member", "update", "-c", cluster.config, *arguments)
     assert result.returncode == 0, result.stderr.decode()
 
 
-def replace_key_of_peer(cluster: ProcessCluster, peer_id: str, admin: str) -> None:
+def rotate_peer_key(cluster: ProcessCluster, peer_id: str, admin: str) -> None:
     new_path = cluster.keys / "new"
     old_url = cluster.urls[peer_id]
     cluster.urls[peer_id] = url = with_key(old_url, create_key(new_path, "peer"))
     cluster.config.write_text(cluster.config.read_text().replace(split_key(old_url)[1], split_key(url)[1]))
-    tell_addresses(cluster, admin)
+    update_addresses(cluster, admin)
     new_path.replace(cluster.keys / peer_id)
     cluster.stop(peer_id)
     cluster.start(peer_id)
 
 
-def test_every_kind_of_key_is_replaced_under_load(tmp_path: Path) -> None:
+def test_rotates_all_keys_under_load(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         for name, role in {"admin": "admin", "new-admin": "admin", "new-writer": "writer"}.items():
             create_key(cluster.keys / name, role)
@@ -98,18 +98,17 @@ def test_every_kind_of_key_is_replaced_under_load(tmp_path: Path) -> None:
         with Load(cluster, "new-writer") as load:
             with Load(cluster, "writer") as old_load:
                 old_load.wait_for_more()
-            forget(cluster.keys, "writer")
+            revoke(cluster.keys, "writer")
             for peer_id, admin in {"1": "admin", "2": "new-admin", "3": "new-admin"}.items():
-                replace_key_of_peer(cluster, peer_id, admin)
+                rotate_peer_key(cluster, peer_id, admin)
                 load.wait_until_known(cluster.urls[peer_id])
                 load.wait_for_more()
-                forget(cluster.keys, "admin")
+                revoke(cluster.keys, "admin")
         cluster.stop()
 
 
-def test_peers_move(tmp_path: Path) -> None:
-    """First one of them, then the whole cluster, and then one moves back. They start at their new addresses before the
-    cluster knows."""
+def test_address_changes(tmp_path: Path) -> None:
+    """One peer moves, then all, then one moves back. Each starts at its new address before the cluster is updated."""
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         create_key(cluster.keys / "admin", "admin")
         cluster.start()
@@ -131,9 +130,8 @@ def test_peers_move(tmp_path: Path) -> None:
                 doctor = run_command("doctor", "-c", cluster.config).stdout
                 assert b"zmqraft member update" in doctor
                 assert b"receives no responses" not in doctor
-            tell_addresses(cluster, "admin")
+            update_addresses(cluster, "admin")
             with cluster.client() as client:
                 index = client.request_update(None, b"after")
-            with cluster.peer_client("1") as moved:
-                wait_for(lambda peer=moved, last=index: peer.request_log_info().last_applied >= last, "the last entry")
+            cluster.wait_applied(index, "1")
         cluster.stop()

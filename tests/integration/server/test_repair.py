@@ -87,7 +87,7 @@ def test_a_damaged_peer_does_not_take_part(tmp_path: Path) -> None:
             assert not info.is_leader
         with socket.socket() as probe:
             assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0
-        assert not waiting.is_ready.is_set()
+        assert not waiting.output
         cluster.start("3")
         waiting.wait_ready()
         cluster.client().request_update(None, b"after that")

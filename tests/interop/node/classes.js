@@ -1,4 +1,4 @@
-// Says which public classes zmq-raft has, and which methods and properties they define.
+// Lists the public classes of zmq-raft, with their methods and properties.
 'use strict';
 
 const {EventEmitter} = require('events');

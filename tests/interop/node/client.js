@@ -7,7 +7,7 @@ const {describeEntry, describeItem, fromBytes, newRequestId, serve, toBytes} = r
 const CLIENTS = {
   cluster: (urls, options) => new raft.client.ZmqRaftClient(urls, options),
   peer: (urls, options) => new raft.client.ZmqRaftPeerClient(urls[0], options),
-  // A client of one peer that can also request the broadcast url.
+  // A client of one peer that can also request the broadcast URL.
   subscriber: (urls, options) => new raft.client.ZmqRaftPeerSub(urls[0], options),
 };
 
@@ -37,7 +37,7 @@ serve({
 
   newId: () => newRequestId(),
 
-  // Make many updates [id, data], `inFlight` at a time. Return their indexes in the same order.
+  // Send many updates [id, data], `inFlight` at a time. Return their indexes in the same order.
   updates: async ({updates, inFlight, timeout}) => {
     const indexes = [];
     let next = 0;

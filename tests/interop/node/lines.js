@@ -1,5 +1,5 @@
-// Talks to the tests in lines of JSON. The reply to {call, op, ...} is {call, value} or {call, error: {name, message}}.
-// Events are {event, ...}. Bytes are base64, and request ids 24 hex digits. The script ends with its standard input.
+// Exchanges JSON lines with the tests. The reply to {call, op, ...} is {call, value} or {call, error: {name, message}}.
+// Events are {event, ...}. Bytes are base64, and request ids 24 hex digits. The script exits when stdin closes.
 'use strict';
 
 const readline = require('readline');

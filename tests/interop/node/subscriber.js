@@ -21,7 +21,7 @@ stream
   .on('end', () => tell({event: 'end'}));
 
 serve({
-  // Make an update through the writing side of the stream.
+  // Send an update through the writing side of the stream.
   write: ({id, data}) => new Promise((resolve, reject) => {
     const request = new raft.common.LogEntry.UpdateRequest(toBytes(data), id);
     stream.write(request, (error) => error ? reject(error) : resolve());

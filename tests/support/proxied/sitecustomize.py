@@ -1,4 +1,4 @@
-"""Let peers form one cluster although each knows the others by the urls of different proxies.
+"""Let peers form one cluster although each reaches the others through different proxies.
 
 Python imports this module at the start of every process that has this directory on its path.
 """
