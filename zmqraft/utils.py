@@ -16,7 +16,7 @@ from zmqraft.protocol import Protocols
 __all__ = ["NO_RESPONSE", "PeerResponse", "query_peers"]
 
 #: The error of a peer that has not answered in time.
-NO_RESPONSE = "no answer"
+NO_RESPONSE = "no response"
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ with contextlib.suppress(ImportError):
     import termios
     import tty
 
-_COLUMNS = ("id", "url", "state", "term", "applied", "behind", "commits/s", "sync", "round trip", "free disk")
+_COLUMNS = ("id", "url", "state", "term", "applied", "lag", "commits/s", "sync", "round trip", "free disk")
 _NUMBERS_FROM = 3
 _MEMBERS_TIMEOUT_S = IdleTimeout(1.0)
 #: Rates need two samples.
@@ -88,7 +88,7 @@ class _Dashboard:
 
     def __init__(self) -> None:
         self.members: dict[str, _Member] = {}
-        #: Recent leader changes, newest first; see `merged`.
+        #: Recent leader changes, newest first; see `merge_leader_changes`.
         self.changes: Sequence[tuple[float, str, str]] = ()
         self.sorted_by = 0
         self.inspected: str | None = None
@@ -139,7 +139,7 @@ class _Dashboard:
         status, (address, _) = member.status, split_key(member.url)
         if status is None or member.error:
             return [(peer_id, peer_id), (address, address), (2, member.error or "waiting"), *[(0.0, "")] * 7]
-        behind = None if leader is None else max(leader[1]["commitIndex"] - status["lastApplied"], 0)
+        lag = None if leader is None else max(leader[1]["commitIndex"] - status["lastApplied"], 0)
         follower = {} if leader is None else leader[1].get("followers", {}).get(peer_id, {})
         return [
             (peer_id, peer_id),
@@ -147,7 +147,7 @@ class _Dashboard:
             (int(status["state"] != "Leader"), status["state"].lower()),
             _number(status["currentTerm"]),
             _number(status["lastApplied"]),
-            _number(behind),
+            _number(lag),
             _number(member.commits),
             _number(member.sync, _milliseconds),
             _number(follower.get("roundTripSeconds"), _milliseconds),

@@ -1,6 +1,6 @@
-"""Metrics, health checks and a live page for a peer: ``app.mount("/raft", monitor(peer))``.
+"""Metrics, health checks and a dashboard for a peer.
 
-These need ``pip install 'zmqraft[monitor]'``.
+Mount them with ``app.mount("/raft", monitor(peer))``. Requires ``pip install 'zmqraft[monitor]'``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MODULES = {"PeerCollector": "zmqraft.monitor.metrics", "monitor": "zmqraft.moni
 
 
 def __getattr__(name: str) -> Any:
-    """Import what needs more packages only when it is used: ``zmqraft top`` does without them."""
+    """Import the exports lazily, so that ``zmqraft top`` works without the ``monitor`` extra."""
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

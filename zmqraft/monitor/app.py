@@ -30,11 +30,11 @@ __all__ = ["make_app", "monitor"]
 
 logger = logging.getLogger(__name__)
 
-#: The most viewers of each event stream. Each holds a file descriptor of the application.
+#: Maximum number of viewers per event stream. Each holds a file descriptor of the application.
 _VIEWERS_MAX: Final = 32
-#: A viewer that is this many events behind misses further ones.
+#: A viewer that is this many events behind drops further events.
 _BACKLOG_MAX: Final = 64
-#: The most concurrent requests for the url of another monitor. Each needs a ZeroMQ socket.
+#: Maximum number of concurrent lookups of the URL of another monitor. Each needs a ZeroMQ socket.
 _LOOKUPS_MAX: Final = 8
 #: The fields of the status that zmq-raft's monitor shows. Any web origin can read them.
 _PUBLIC_FIELDS: Final = {
@@ -59,34 +59,43 @@ _DASHBOARD_FIELDS: Final = _PUBLIC_FIELDS | {
     "syncSeconds",
     "updatesPending",
 }
-#: The page loads nothing but its own events.
-_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'"
+#: The dashboard loads nothing but its own events.
+_CONTENT_SECURITY_POLICY: Final = (
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'"
+)
 
 
 def monitor(peer: AnyPeer) -> Starlette:
-    """Return a web application that shows how a peer is doing. It is read-only.
+    """Create a read-only ASGI application with the dashboard, metrics and health checks of a peer.
 
-    ``/`` is a live page about all members, ``/metrics`` is for Prometheus, and ``/livez`` and ``/readyz`` are health
-    checks. The peer may be of any kind. It need not run yet, so this works at the top of a module::
+    ``/`` is a dashboard of all members, ``/metrics`` is the Prometheus endpoint, and ``/livez`` and ``/readyz`` are the
+    liveness and readiness probes. There is no authentication. The peer need not be running yet, so this works at module
+    level::
 
         app = FastAPI(lifespan=peer.lifespan)
         app.mount("/raft", monitor(peer))
+
+    Args:
+        peer: A blocking or asyncio ``Peer``, ``Observer`` or ``ZmqRaft``.
+
+    Returns:
+        A Starlette application, to mount or to serve directly.
     """
     return make_app(lambda: peer)
 
 
-def make_app(find: Callable[[], AnyPeer | None]) -> Starlette:
-    """Return the application for the peer that ``find`` returns. That is None while the peer starts."""
-    source = Source(find)
-    # These functions may block, so they are not coroutines. Starlette runs them in threads.
+def make_app(get_peer: Callable[[], AnyPeer | None]) -> Starlette:
+    """Like `monitor`, for a peer that can be replaced. ``get_peer`` returns None while it is starting."""
+    source = Source(get_peer)
+    # Endpoints that may block are plain functions, which Starlette runs in threads.
     return Starlette(
         routes=[
-            Route("/", _page),
+            Route("/", _dashboard),
             Route("/cluster", _EventStream(partial(_cluster, source)), methods=["GET"]),
             Route("/metrics", partial(_metrics, PeerCollector(source))),
-            Route("/livez", partial(_check, source.why_not_alive)),
-            Route("/readyz", partial(_check, source.why_not_ready)),
-            # For the web monitor of zmq-raft.
+            Route("/livez", partial(_health_check, source.liveness_error)),
+            Route("/readyz", partial(_health_check, source.readiness_error)),
+            # Used by zmq-raft's web monitor.
             Route("/monitor", _EventStream(partial(_peer_status, source), cross_origin=True), methods=["GET"]),
             Route("/status", partial(_status, source)),
             Route("/peer", partial(_peer, source, asyncio.Semaphore(_LOOKUPS_MAX))),
@@ -94,9 +103,9 @@ def make_app(find: Callable[[], AnyPeer | None]) -> Starlette:
     )
 
 
-def _page(request: Request) -> Response:
+def _dashboard(request: Request) -> Response:
     page = resources.files("zmqraft.monitor").joinpath("data/page.html").read_bytes()
-    return Response(page, media_type="text/html", headers={"Content-Security-Policy": _POLICY})
+    return Response(page, media_type="text/html", headers={"Content-Security-Policy": _CONTENT_SECURITY_POLICY})
 
 
 class _EventStream:
@@ -104,7 +113,7 @@ class _EventStream:
 
     def __init__(self, produce: Callable[[], AsyncIterator[str]], *, cross_origin: bool = False) -> None:
         self._produce = produce
-        # Without the second header, nginx would hold the events back.
+        # Without the second header, nginx would buffer the events.
         self._headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         if cross_origin:
             self._headers["Access-Control-Allow-Origin"] = "*"
@@ -113,7 +122,7 @@ class _EventStream:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if len(self._viewers) >= _VIEWERS_MAX:
-            text = f"this monitor already has {_VIEWERS_MAX} viewers; retry later, or open that of another peer\n"
+            text = f"this monitor already has {_VIEWERS_MAX} viewers; retry later, or use another peer's monitor\n"
             await PlainTextResponse(text, 503, {"Connection": "close"})(scope, receive, send)
             return
         backlog: asyncio.Queue[str] = asyncio.Queue(_BACKLOG_MAX)
@@ -147,7 +156,7 @@ class _EventStream:
 
 
 async def _cluster(source: Source) -> AsyncIterator[str]:
-    """Yield what the dashboard shows."""
+    """Yield the events for the dashboard."""
     async with contextlib.aclosing(watch(partial(run_in_threadpool, source.members), source.connect)) as events:
         async for event in events:
             if "status" in event:
@@ -165,7 +174,7 @@ def _for_dashboard(status: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _peer_status(source: Source) -> AsyncIterator[str]:
-    """Yield the status of the peer every second, in the form of zmq-raft's web monitor."""
+    """Yield the status of the peer every second, in the format of zmq-raft's web monitor."""
     while True:
         with contextlib.suppress(ZmqRaftError):
             status = await run_in_threadpool(source.status)
@@ -186,7 +195,7 @@ async def _peer(source: Source, lookups: asyncio.Semaphore, request: Request) ->
     async with lookups, source.connect(peer_id, url) as client:
         www = await web_url(client)
     if www is None:
-        return PlainTextResponse(f"{peer_id} does not answer, or has no web monitor\n", 503)
+        return PlainTextResponse(f"{peer_id} does not respond, or has no web monitor\n", 503)
     return JSONResponse({"id": peer_id, "url": www})
 
 
@@ -197,6 +206,6 @@ def _metrics(collector: Collector, request: Request) -> Response:
     return Response(encode(registry), media_type=content_type)
 
 
-def _check(why_not: Callable[[], str | None], request: Request) -> Response:
-    reason = why_not()
+def _health_check(check: Callable[[], str | None], request: Request) -> Response:
+    reason = check()
     return PlainTextResponse("ok\n" if reason is None else f"{reason}\n", 200 if reason is None else 503)

@@ -1,4 +1,4 @@
-"""Asks all members of a cluster how they are doing, including those that run zmq-raft."""
+"""Polls the status of all members of a cluster, including zmq-raft peers."""
 
 from __future__ import annotations
 
@@ -14,80 +14,89 @@ from zmqraft.protocol import Protocols
 
 __all__ = ["watch", "web_url"]
 
-#: How often the members are asked, and how long each has to answer, in seconds.
-_INTERVAL: Final = 1.0
-_PATIENCE: Final = IdleTimeout(0.9)
-#: How many changes of the leader are shown.
+_INTERVAL_S: Final = 1.0
+_TIMEOUT_S: Final = IdleTimeout(0.9)
+#: Number of leader changes to report.
 _CHANGES_MAX: Final = 10
 
-#: The latest changes of the leader that a peer knows: its id or None, its term, seconds since 1970, and the reason.
+#: A peer's recent leader changes, as (leader ID or None, term, Unix time, reason).
 Changes = Sequence[tuple[str | None, int, float, str]]
 
 
 async def watch(
     find_members: Callable[[], Awaitable[Mapping[str, str]]], connect: Callable[[str, str], ZmqRaftPeerClient]
 ) -> AsyncGenerator[dict[str, Any]]:
-    """Ask all members every second. ``connect`` returns a client for a member's id and url.
+    """Poll all members every second.
 
-    First, yield ``{"members": urls by id, "leaders": ...}``; see `merged`. Then yield the answer of each member as soon
-    as it comes: its ``id`` and either its ``status`` (see docs/monitoring.md, "Status") or an ``error``.
+    Args:
+        find_members: Returns the URLs of the members, by ID.
+        connect: Returns a client for a member's ID and URL.
+
+    Yields:
+        For each round, first ``{"members": URLs by ID, "leaders": merge_leader_changes(...)}``. Then, as each response
+        arrives, the member's ``id`` with its ``status`` (see docs/monitoring.md, "Status") or an ``error``.
     """
     async with contextlib.AsyncExitStack() as stack:
         clients: dict[str, ZmqRaftPeerClient] = {}
         changes: dict[str, Changes] = {}
         while True:
-            next_round = asyncio.ensure_future(asyncio.sleep(_INTERVAL))
+            next_round = asyncio.ensure_future(asyncio.sleep(_INTERVAL_S))
             members = await find_members()
-            yield {"members": dict(members), "leaders": merged(changes)}
+            yield {"members": dict(members), "leaders": merge_leader_changes(changes)}
             for url in clients.keys() - members.values():
                 await clients.pop(url).__aexit__()
             for peer_id, url in members.items():
                 if url not in clients:
                     clients[url] = await stack.enter_async_context(connect(peer_id, url))
-            for answer in asyncio.as_completed([_ask(peer_id, clients[url]) for peer_id, url in members.items()]):
-                event = await answer
+            for response in asyncio.as_completed([_poll(peer_id, clients[url]) for peer_id, url in members.items()]):
+                event = await response
                 if leaders := event.get("status", {}).get("leaders"):
                     changes[event["id"]] = leaders
                 yield event
             await next_round
 
 
-def merged(changes: Mapping[str, Changes]) -> list[tuple[float, str, str]]:
-    """Return the latest changes of the leader, newest first: seconds since 1970, what has happened, and why.
+def merge_leader_changes(changes: Mapping[str, Changes]) -> list[tuple[float, str, str]]:
+    """Merge the leader changes that the peers report.
 
-    ``changes`` are the ``leaders`` in the status of each peer. A leader itself knows best why it was elected, and only
-    it knows why it stepped down.
+    A leader's own report takes precedence, and is the only source of the reason why it stepped down.
+
+    Args:
+        changes: The ``leaders`` field of each peer's status, by peer ID.
+
+    Returns:
+        The latest changes as (Unix time, event, reason), newest first.
     """
     found: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
-    for peer_id, own in changes.items():
+    for peer_id, history in changes.items():
         was_leader = False
-        for leader_id, term, seconds, reason in own:
-            is_extended = leader_id == peer_id
+        for leader_id, term, seconds, reason in history:
+            is_self = leader_id == peer_id
             if leader_id is not None:
-                change = (not is_extended, seconds, f"{leader_id} leads in term {term}", reason)
+                change = (not is_self, seconds, f"{leader_id} became leader in term {term}", reason)
                 found[term, True] = min(change, found.get((term, True), change))
             elif was_leader:
-                found[term, False] = (False, seconds, f"{peer_id} has stopped leading", reason)
-            was_leader = is_extended
+                found[term, False] = (False, seconds, f"{peer_id} stepped down", reason)
+            was_leader = is_self
     return sorted((change[1:] for change in found.values()), reverse=True)[:_CHANGES_MAX]
 
 
-async def _ask(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
-    # Peers of zmq-raft answer only the second question.
-    asking = asyncio.ensure_future(client.request(Protocols.PEER_STATUS, timeout=_PATIENCE))
+async def _poll(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
+    # zmq-raft peers ignore the status request, so the log info serves as a fallback.
+    status_request = asyncio.ensure_future(client.request(Protocols.PEER_STATUS, timeout=_TIMEOUT_S))
     try:
-        info = await client.request_log_info(timeout=_PATIENCE)
+        info = await client.request_log_info(timeout=_TIMEOUT_S)
         with contextlib.suppress(RequestTimeoutError):
-            return {"id": peer_id, "status": (await asking)[0]}
+            return {"id": peer_id, "status": (await status_request)[0]}
     except RequestTimeoutError:
-        return {"id": peer_id, "error": "no answer"}
+        return {"id": peer_id, "error": "no response"}
     except RequestError as error:
         return {"id": peer_id, "error": str(error)}
     finally:
-        asking.cancel()
-        await asyncio.wait([asking])
-        if not asking.cancelled():
-            asking.exception()  # otherwise, asyncio reports that nobody has looked at it
+        status_request.cancel()
+        await asyncio.wait([status_request])
+        if not status_request.cancelled():
+            status_request.exception()  # avoids the "exception was never retrieved" warning
     status = {
         "state": "Leader" if info.is_leader else "Follower",
         "currentTerm": info.term,
@@ -101,8 +110,8 @@ async def _ask(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
 
 
 async def web_url(client: ZmqRaftPeerClient) -> str | None:
-    """Return the url of a member's web monitor, or None if it does not tell one."""
+    """Return the URL of a member's web monitor, or None if it has none or does not respond."""
     try:
-        return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=_PATIENCE))[0])
+        return str((await client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=_TIMEOUT_S))[0])
     except RequestError:
         return None

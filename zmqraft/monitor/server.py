@@ -1,4 +1,4 @@
-"""Serves the web monitor of a peer that has no web server of its own: ``zmqraft run --www``."""
+"""The built-in HTTP server for the web monitor, used by ``zmqraft run --www``."""
 
 from __future__ import annotations
 
@@ -21,17 +21,15 @@ __all__ = ["serving"]
 
 logger = logging.getLogger(__name__)
 
-#: How long the pages that are open at the end get to close their connections, in seconds.
+#: Grace period for open connections at shutdown, in seconds.
 _CLOSE_TIMEOUT = 1
-#: The most HTTP connections. The peer needs the remaining file descriptors.
+#: Maximum number of HTTP connections. The peer needs the remaining file descriptors.
 _CONNECTIONS_MAX = 128
 
 
 def _limited_protocol() -> type[asyncio.Protocol]:
-    """Return an HTTP protocol that evicts the oldest connection at the limit, so that health checks still get in.
-
-    uvicorn's own limit would fail them, and never closes a connection that sends nothing.
-    """
+    """Return an HTTP protocol class that evicts the oldest connection at the limit."""
+    # uvicorn's own limit would reject health checks, and never closes an idle connection that has sent nothing.
     transports: list[asyncio.Transport] = []
 
     class Limited(H11Protocol):
@@ -50,10 +48,15 @@ def _limited_protocol() -> type[asyncio.Protocol]:
 
 
 @contextlib.contextmanager
-def serving(settings: WebMonitorSettings, find: Callable[[], AnyPeer | None]) -> Iterator[None]:
-    """Serve the monitor in a thread. ``find`` returns the peer, or None while it starts.
+def serving(settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]) -> Iterator[None]:
+    """Serve the monitor in a background thread while the context is active.
 
-    Raises ConfigurationError if that is impossible.
+    Args:
+        settings: The address and TLS settings.
+        get_peer: Returns the peer, or None while it is starting.
+
+    Raises:
+        ConfigurationError: The address cannot be bound, or the TLS settings are invalid.
     """
     bind = settings.bind
     host, port = bind.host or settings.host, bind.port or settings.port
@@ -62,7 +65,7 @@ def serving(settings: WebMonitorSettings, find: Callable[[], AnyPeer | None]) ->
         reason = "is missing; set it, and webmonitor.bind.key, or set webmonitor.bind.proto to http behind a proxy"
         raise bind.error("cert", reason)
     config = uvicorn.Config(
-        make_app(find),
+        make_app(get_peer),
         lifespan="off",
         http=_limited_protocol(),
         backlog=_CONNECTIONS_MAX,

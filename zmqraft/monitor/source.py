@@ -1,7 +1,4 @@
-"""Finds out how a peer in this process is doing, whichever kind of peer it is.
-
-The methods may block for up to a second, so call them in a thread of their own.
-"""
+"""A uniform view of the status and health of any kind of peer in this process."""
 
 from __future__ import annotations
 
@@ -16,9 +13,8 @@ from typing import Any, Final
 import zmqraft.asyncio
 from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.constants import PEER_STATUS
-from zmqraft.errors import ClosedError, NotSupportedError, RequestError, RequestTimeoutError, ZmqRaftError
+from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import Protocols
-from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.node import Link, Node
 from zmqraft.replicated.peer import PeerBase
@@ -29,27 +25,30 @@ __all__ = ["AnyPeer", "Source"]
 
 AnyPeer = PeerBase | Node | ZmqRaft | zmqraft.asyncio.ZmqRaft
 
-#: How long to wait for an answer, in seconds. Kubernetes and Prometheus wait longer by default.
-_PATIENCE: Final = 0.8
-#: A peer that takes no turn for so many seconds hangs.
-_HANG: Final = 10.0
+#: Shorter than the default probe and scrape timeouts of Kubernetes and Prometheus.
+_TIMEOUT_S: Final = 0.8
+#: The liveness check fails once the peer's loop has stalled for this long.
+_STALL_TIMEOUT_S: Final = 10.0
 
 
 class Source:
-    """Answers questions about one peer."""
+    """Reports the status and health of one peer. Methods may block for up to a second.
 
-    def __init__(self, find: Callable[[], AnyPeer | None]) -> None:
-        """``find`` returns the peer, or None while it starts."""
-        self._find = find
+    Args:
+        get_peer: Returns the peer, or None while it is starting.
+    """
+
+    def __init__(self, get_peer: Callable[[], AnyPeer | None]) -> None:
+        self._get_peer = get_peer
         self._lock = threading.Lock()
-        # The members when the peer last answered.
+        # The members in the last status received.
         self._members: dict[str, str] = {}
-        # The last question to the peer's thread, and when it was asked.
-        self._question: tuple[ZmqRaft, Future[dict[str, Any]], float] | None = None
+        # The latest liveness probe of the peer's thread, and its start time.
+        self._probe: tuple[ZmqRaft, Future[dict[str, Any]], float] | None = None
 
     def _parts(self) -> tuple[Node | None, ZmqRaft | Link | None]:
-        """Return the replicated objects and the connection to the log, if there are any."""
-        peer = self._find()
+        """Return the node that hosts the replicated objects, and the link to the log. Either may be None."""
+        peer = self._get_peer()
         if isinstance(peer, zmqraft.asyncio.ZmqRaft):
             return None, None if peer.state == "closed" else peer.peer
         if isinstance(peer, PeerBase):
@@ -60,41 +59,27 @@ class Source:
 
     @property
     def peer_id(self) -> str:
-        """The id of the peer; empty while it starts."""
+        """The peer's ID, or "" while it is starting."""
         node, link = self._parts()
         return node.replica.id if node is not None else link.id if isinstance(link, ZmqRaft) else ""
 
-    @property
-    def secret(self) -> bytes:
-        """The secret of the cluster."""
-        node, link = self._parts()
-        return node.secret if node is not None else link.secret if isinstance(link, ZmqRaft) else b""
-
-    @property
-    def keys(self) -> Keys | None:
-        """The keys of the peer, if connections are encrypted."""
-        node, link = self._parts()
-        return node.runner.keys if node is not None else link.settings.keys if isinstance(link, ZmqRaft) else None
-
-    @property
-    def local_urls(self) -> dict[str, str]:
-        """See `Settings.local_urls`."""
+    def _local_urls(self) -> dict[str, str]:
         node, link = self._parts()
         if isinstance(link, ZmqRaft):
             return link.settings.local_urls
         return {} if node is None else dict(node.runner.local_urls)
 
     def connect(self, peer_id: str, url: str) -> zmqraft.asyncio.ZmqRaftPeerClient:
-        """Return a client of a member. Call this in the event loop."""
+        """Return a client for a member, with this peer's credentials. Must be called in the event loop."""
+        node, link = self._parts()
+        secret = node.secret if node is not None else link.secret if isinstance(link, ZmqRaft) else b""
+        keys = node.runner.keys if node is not None else link.settings.keys if isinstance(link, ZmqRaft) else None
         return zmqraft.asyncio.ZmqRaftPeerClient(
-            self.local_urls.get(peer_id, url), secret=self.secret, keys=self.keys, context=PrivateContext.instance()
+            self._local_urls().get(peer_id, url), secret=secret, keys=keys, context=PrivateContext.instance()
         )
 
     def members(self) -> dict[str, str]:
-        """Return the urls of all members by id, and that of this peer even if it is not a member.
-
-        While the peer does not answer, these are the last ones.
-        """
+        """Return the URLs of the members and of this peer, by ID. Uses the last known ones if it is unresponsive."""
         node, link = self._parts()
         try:
             status = self.status()
@@ -112,70 +97,71 @@ class Source:
         return self._members
 
     def status(self) -> dict[str, Any]:
-        """Return the status of the peer; see docs/monitoring.md, "Status".
+        """Fetch the status. A standby worker requests it from the worker that runs the peer.
 
-        If another process is the peer, because this is one of several workers, that one is asked. Raises ZmqRaftError
-        if there is no answer.
+        Returns:
+            The fields in docs/monitoring.md, "Status".
+
+        Raises:
+            RequestTimeoutError: The peer did not respond.
+            ClosedError: The peer is not running.
         """
         node, link = self._parts()
         if isinstance(link, ZmqRaft):
             try:
-                return link.status().result(_PATIENCE)
+                return link.status().result(_TIMEOUT_S)
             except FutureTimeoutError:
-                raise RequestTimeoutError("the peer takes no turns: perhaps its disk hangs") from None
+                raise RequestTimeoutError("the peer is unresponsive; its disk may be stalled") from None
         if node is None or link is None:
             raise ClosedError("the peer is not running")
-        if node.is_member and (url := (node.peers | self.local_urls).get(node.replica.id)) is not None:
+        if node.is_member and (url := (node.peers | self._local_urls()).get(node.replica.id)) is not None:
             with contextlib.closing(node.runner.connect(url, node.secret)) as client:
-                frames = client.submit_message(PEER_STATUS, timeout=IdleTimeout(_PATIENCE)).result()
+                frames = client.submit_message(PEER_STATUS, timeout=IdleTimeout(_TIMEOUT_S)).result()
             status: dict[str, Any] = Protocols.PEER_STATUS.decode_response(frames)[0]
             return status
         return {"state": "Observer", "id": node.replica.id, "leaderId": None, "lastApplied": node.replica.index}
 
-    def why_not_alive(self) -> str | None:
-        """Return why the process should be restarted, or None. This needs no majority."""
+    def liveness_error(self) -> str | None:
+        """Return why the process should be restarted, or None. Does not depend on a quorum."""
         node, link = self._parts()
         if link is None:
-            return None  # it is still starting, which may take long
+            return None  # still starting, which may take long
         if isinstance(link, ZmqRaft) and link.state in ("closed", "failed"):
             return "the peer has stopped" + ("" if link.error is None else f": {link.error}")
         if node is not None and node.is_closed:
             return "the peer is closed"
-        return self._why_hanging(link) if isinstance(link, ZmqRaft) else None
+        return self._stall_error(link) if isinstance(link, ZmqRaft) else None
 
-    def _why_hanging(self, raft: ZmqRaft) -> str | None:
+    def _stall_error(self, raft: ZmqRaft) -> str | None:
         now = time.monotonic()
         with self._lock:
-            if self._question is None or self._question[0] is not raft or self._question[1].done():
-                self._question = (raft, raft.status(), now)
-            seconds = now - self._question[2]
-        if seconds < _HANG:
+            if self._probe is None or self._probe[0] is not raft or self._probe[1].done():
+                self._probe = (raft, raft.status(), now)
+            seconds = now - self._probe[2]
+        if seconds < _STALL_TIMEOUT_S:
             return None
-        return f"the peer has taken no turn for {seconds:.0f} s: perhaps its disk hangs"
+        return f"the peer has been unresponsive for {seconds:.0f} s; its disk may be stalled"
 
-    def why_not_ready(self) -> str | None:
-        """Return why this program should get no requests yet, or None.
-
-        It should when its state contains everything that was committed when this was called.
-        """
+    def readiness_error(self) -> str | None:
+        """Return why the process is not ready, or None if it has applied everything committed before this call."""
         node, link = self._parts()
         if link is None:
             return "the peer is starting"
-        if (reason := self.why_not_alive()) is not None:
+        if (reason := self.liveness_error()) is not None:
             return reason
         if node is not None and node.failure is not None:
             return f"the objects cannot be used: {node.failure}"
         if link.leader_id is None:
-            return "no leader is known: perhaps fewer than a majority of the members are up"
+            return "no leader is known; a quorum may be unavailable"
         if not link.is_admitted:
             return "the peer has started without data, and may not vote yet; see zmqraft doctor"
         try:
-            link.read_index(timeout=_PATIENCE).result(_PATIENCE)
+            link.read_index(timeout=_TIMEOUT_S).result(_TIMEOUT_S)
         except NotSupportedError:
-            pass  # a leader of zmq-raft cannot tell whether this peer has caught up
+            pass  # a zmq-raft leader does not support ReadIndex
         except (RequestTimeoutError, FutureTimeoutError):
-            return f"the peer has not caught up with the leader, {link.leader_id}, within {_PATIENCE} s"
-        except (RequestError, ZmqRaftError) as error:
+            return f"the peer has not caught up with the leader, {link.leader_id}, within {_TIMEOUT_S} s"
+        except ZmqRaftError as error:
             return str(error)
         if node is not None and not node.started.done():
             return "the objects have not caught up yet"

@@ -39,7 +39,7 @@ def test_urls_omit_keys(tmp_path: Path) -> None:
 def test_shows_leader_change_reason(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1, **RELAXED_TIMEOUTS) as (peer,):
         result = run_command("top", "-u", peer.url, "-k", SECRET.decode())
-    assert result.stdout.decode().splitlines()[-1].endswith("  1 leads in term 1: 1 is the only member")
+    assert result.stdout.decode().splitlines()[-1].endswith("  1 became leader in term 1: 1 is the only member")
 
 
 def test_keyboard_controls(tmp_path: Path) -> None:

@@ -1,14 +1,14 @@
-# For `promtool test rules`: the condition of each alert, and the alert. Series last 90 minutes.
-rule_files: [../../examples/alerts.yaml]
+# Input for `promtool test rules`: one scenario per alert. Series last 90 minutes.
+rule_files: [../../../examples/alerts.yaml]
 evaluation_interval: 10s
 tests:
   - interval: 10s
     input_series:
-      # Nobody knows a leader from the fifth minute on.
+      # No leader after five minutes.
       - {series: 'zmqraft_has_leader{job="raft", instance="a:80", peer="a"}', values: "1x30 0x500"}
       - {series: 'zmqraft_has_leader{job="raft", instance="b:80", peer="b"}', values: "1x30 0x500"}
       - {series: 'zmqraft_up{job="raft", instance="a:80", peer="a"}', values: "1x30 0x500"}
-      # All processes of this cluster end.
+      # All processes of this cluster exit.
       - {series: 'zmqraft_has_leader{job="gone", instance="a:80", peer="a"}', values: "1x30 stale"}
       - {series: 'zmqraft_follower_contact_age_seconds{instance="a:80", peer="a", follower="b"}', values: "0.05x30 20x500"}
       - {series: 'zmqraft_follower_contact_age_seconds{instance="a:80", peer="a", follower="c"}', values: "0.05x530"}
@@ -22,7 +22,7 @@ tests:
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
       - {series: 'zmqraft_objects_usable{instance="a:80", peer="a"}', values: "1x30 0x500"}
-      # The objects of this peer were unusable only for a moment.
+      # The objects of this peer were only briefly unusable.
       - {series: 'zmqraft_objects_failures_total{instance="b:80", peer="b"}', values: "0x30 1x500"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -37,7 +37,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="ZmqraftNoLeader"}', value: 2}
           - {labels: '{alertname="ZmqraftMemberDown"}', value: 1}
-          - {labels: '{alertname="ZmqraftPeerHangs"}', value: 1}
+          - {labels: '{alertname="ZmqraftPeerUnresponsive"}', value: 1}
           - {labels: '{alertname="ZmqraftFrequentElections"}', value: 1}
           - {labels: '{alertname="ZmqraftSlowSyncs"}', value: 1}
           - {labels: '{alertname="ZmqraftFollowerBehind"}', value: 1}

@@ -1,4 +1,4 @@
-"""Metrics and health checks of real peers, as Prometheus and Kubernetes get them."""
+"""Metrics and health checks of real peers, as seen by Prometheus and Kubernetes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft.monitor import PeerCollector
 from zmqraft.monitor import source as source_module
-from zmqraft.monitor.cluster import Changes, merged
+from zmqraft.monitor.cluster import Changes, merge_leader_changes
 from zmqraft.monitor.server import serving
 from zmqraft.monitor.source import AnyPeer
 from zmqraft.server import build_peer
@@ -38,7 +38,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def get(url: str) -> tuple[int, str]:
-    """Return the status and the text of a page."""
+    """Return the HTTP status and body."""
     try:
         with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
             return response.status, response.read().decode()
@@ -48,10 +48,10 @@ def get(url: str) -> tuple[int, str]:
 
 
 @contextlib.contextmanager
-def served(find: Callable[[], AnyPeer | None]) -> Iterator[str]:
-    """Serve the monitor of a peer, and return its url."""
+def served(get_peer: Callable[[], AnyPeer | None]) -> Iterator[str]:
+    """Serve the monitor of a peer, and yield its URL."""
     settings = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
-    with serving(settings, find):
+    with serving(settings, get_peer):
         yield settings.url
 
 
@@ -65,7 +65,7 @@ def values(text: str) -> dict[str, float]:
     }
 
 
-def test_prometheus_reads_the_metrics_of_a_leader_and_of_a_follower(tmp_path: Path) -> None:
+def test_leader_and_follower_metrics(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
         index = peers[0].update(b"data").result(WAIT_TIMEOUT_S) or peers[0].commit_index
         for peer in peers:
@@ -74,37 +74,37 @@ def test_prometheus_reads_the_metrics_of_a_leader_and_of_a_follower(tmp_path: Pa
                 status, text = get(f"{url}/metrics")
             assert status == 200
             found = values(text)
-            leads = peer.leader_id == peer.id
-            assert (found["zmqraft_up"], found["zmqraft_has_leader"], found["zmqraft_is_leader"]) == (1, 1, leads)
+            is_leader = peer.leader_id == peer.id
+            assert (found["zmqraft_up"], found["zmqraft_has_leader"], found["zmqraft_is_leader"]) == (1, 1, is_leader)
             assert found["zmqraft_applied_index"] >= index
             assert found["zmqraft_sync_seconds_count"] > 0
-            assert text.count('zmqraft_follower_match_index{follower="') == (2 if leads else 0)
+            assert text.count('zmqraft_follower_match_index{follower="') == (2 if is_leader else 0)
 
 
-def test_the_peer_that_knows_best_explains_each_change_of_the_leader() -> None:
+def test_leader_own_report_takes_precedence() -> None:
     unknown = "the reason is not known to c"
     changes: dict[str, Changes] = {
         "a": [("a", 1, 10.0, "started"), (None, 1, 20.0, "no majority"), ("b", 2, 21.5, "a is silent")],
         "b": [("a", 1, 10.1, "started"), (None, 1, 20.5, "a is silent"), ("b", 2, 21.0, "a is silent")],
         "c": [("b", 2, 10.2, unknown)],
     }
-    assert merged(changes) == [
-        (21.0, "b leads in term 2", "a is silent"),
-        (20.0, "a has stopped leading", "no majority"),
-        (10.0, "a leads in term 1", "started"),
+    assert merge_leader_changes(changes) == [
+        (21.0, "b became leader in term 2", "a is silent"),
+        (20.0, "a stepped down", "no majority"),
+        (10.0, "a became leader in term 1", "started"),
     ]
     del changes["a"], changes["b"]
-    assert merged(changes) == [(10.2, "b leads in term 2", unknown)]
+    assert merge_leader_changes(changes) == [(10.2, "b became leader in term 2", unknown)]
 
 
-def test_every_metric_is_described(tmp_path: Path) -> None:
+def test_every_metric_is_documented(tmp_path: Path) -> None:
     text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
     with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data_dir=tmp_path, secret="") as peer:
         names = {family.name for family in PeerCollector(peer).collect()}
-    described = {
+    documented = {
         line.split("`")[1].removesuffix("_total") for line in text.splitlines() if line.startswith("| `zmqraft_")
     }
-    assert names == described
+    assert names == documented
 
 
 class Purse(Replicated):
@@ -118,7 +118,7 @@ class Purse(Replicated):
         self.money -= 1
 
 
-def test_commands_are_counted_by_name_and_outcome(tmp_path: Path) -> None:
+def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
     purse, registry = Purse(), CollectorRegistry()
     peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data_dir=tmp_path, secret="")
     registry.register(PeerCollector(peer))
@@ -133,42 +133,39 @@ def test_commands_are_counted_by_name_and_outcome(tmp_path: Path) -> None:
             assert registry.get_sample_value("zmqraft_commands_total", labels) == count
 
 
-def test_a_peer_without_a_majority_lives_but_is_not_ready(tmp_path: Path) -> None:
+def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
     settings = [admitted(each) for each in cluster_settings(tmp_path, 3)]
     with build_peer(settings[0]) as peer, served(lambda: peer) as url:
         assert get(f"{url}/livez") == (200, "ok\n")
-        assert get(f"{url}/readyz") == (
-            503,
-            "no leader is known: perhaps fewer than a majority of the members are up\n",
-        )
+        assert get(f"{url}/readyz") == (503, "no leader is known; a quorum may be unavailable\n")
         with build_peer(settings[1]):
-            wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "a peer that is ready")
+            wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
 
 
-def test_a_peer_that_hangs_or_has_stopped_does_not_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(source_module, "_HANG", 0.1)
-    monkeypatch.setattr(source_module, "_PATIENCE", 0.1)
+def test_liveness_fails_when_stalled_or_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(source_module, "_STALL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(source_module, "_TIMEOUT_S", 0.1)
     end = threading.Event()
     with running_cluster(tmp_path, 1) as peers, served(lambda: peers[0]) as url:
         peers[0].call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
-        wait_for(lambda: get(f"{url}/livez")[0] == 503, "a peer that hangs")
-        assert "perhaps its disk hangs" in get(f"{url}/livez")[1]
+        wait_for(lambda: get(f"{url}/livez")[0] == 503, "a failed liveness check")
+        assert "its disk may be stalled" in get(f"{url}/livez")[1]
         assert values(get(f"{url}/metrics")[1]) == {"zmqraft_up": 0}
         end.set()
-        wait_for(lambda: get(f"{url}/livez")[0] == 200, "a peer that lives")
+        wait_for(lambda: get(f"{url}/livez")[0] == 200, "liveness")
         peers[0].close()
         assert get(f"{url}/livez") == (503, "the peer has stopped\n")
 
 
-def test_the_command_serves_the_monitor(tmp_path: Path) -> None:
+def test_run_serves_monitor(tmp_path: Path) -> None:
     peer, www = free_ports(2)
     url = f"http://127.0.0.1:{www}"
     with running_peer(write_config(tmp_path, [["a", f"tcp://127.0.0.1:{peer}"]]), "--www", url, "a"):
-        wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "a peer that is ready")
+        wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
         assert values(get(f"{url}/metrics")[1])["zmqraft_is_leader"] == 1
 
 
-def test_any_worker_tells_the_metrics_of_the_one_that_is_the_peer(tmp_path: Path) -> None:
+def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
     purses, peers = [Purse(), Purse()], {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     with (
         zmqraft.Peer("a", peers, purses[0], data_dir=tmp_path, secret="") as first,
@@ -181,8 +178,8 @@ def test_any_worker_tells_the_metrics_of_the_one_that_is_the_peer(tmp_path: Path
         assert get(f"{url}/livez") == get(f"{url}/readyz") == (200, "ok\n")
 
 
-def test_the_monitor_of_zmq_raft_finds_the_other_members(tmp_path: Path) -> None:
-    """Its page asks for the members, for the url of each monitor, and there for events."""
+def test_zmq_raft_monitor_endpoints(tmp_path: Path) -> None:
+    """zmq-raft's page requests the members, then the URL of each monitor, then its events."""
     settings = cluster_settings(tmp_path, 2)
     www = WebMonitorSettings(enable=True, host="127.0.0.1", port=free_ports(1)[0])
     with (
@@ -206,7 +203,7 @@ def first_event(url: str, containing: bytes) -> Any:
         return json.loads(next(line for line in lines if containing in line).removeprefix(b"data:"))
 
 
-def test_viewers_are_limited_and_share_their_sockets(tmp_path: Path) -> None:
+def test_viewers_are_limited_and_share_sockets(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url, contextlib.ExitStack() as viewers:
 
         def view() -> Any:
@@ -233,7 +230,7 @@ def test_idle_connections_are_evicted() -> None:
         assert idle[0].recv(1) == b""
 
 
-def test_events_contain_no_client_addresses(tmp_path: Path) -> None:
+def test_events_omit_client_addresses(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
         peer.update(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
@@ -242,7 +239,7 @@ def test_events_contain_no_client_addresses(tmp_path: Path) -> None:
 
 
 def promtool(*arguments: str | Path, text: str = "") -> None:
-    """Check something with the tool of Prometheus."""
+    """Run promtool, which must succeed."""
     if (tool := shutil.which("promtool")) is None:
         pytest.skip("promtool is not installed (Debian: prometheus)")
     result = subprocess.run(
@@ -251,25 +248,25 @@ def promtool(*arguments: str | Path, text: str = "") -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_prometheus_likes_the_metrics(tmp_path: Path) -> None:
+def test_metrics_pass_promtool_check(tmp_path: Path) -> None:
     with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data_dir=tmp_path, secret="") as peer:
         registry = CollectorRegistry()
         registry.register(PeerCollector(peer))
         promtool("check", "metrics", text=generate_latest(registry).decode())
 
 
-def test_each_alert_fires_in_its_condition() -> None:
+def test_alerts_fire() -> None:
     promtool("test", "rules", Path(__file__).with_name("alerts.yaml"))
 
 
 @pytest.mark.parametrize("name", ["alerts.yaml", "dashboard.json"])
-def test_queries_use_metrics_that_exist(name: str) -> None:
-    """`test_every_metric_is_described` checks that the documentation lists exactly those that exist."""
+def test_queries_use_existing_metrics(name: str) -> None:
+    """`test_every_metric_is_documented` checks that the documentation lists exactly those that exist."""
     text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
-    described = set()
+    documented = set()
     for metric, meaning in re.findall(r"^\| `(zmqraft_\w+)` \| (.*)", text, re.MULTILINE):
         suffixes = ("_bucket", "_count", "_sum") if meaning.startswith("Histogram") else ("",)
-        described |= {metric + suffix for suffix in suffixes}
+        documented |= {metric + suffix for suffix in suffixes}
     used = set(re.findall(r"zmqraft_\w+", (ROOT / "examples" / name).read_text(encoding="utf-8")))
     assert used
-    assert used <= described
+    assert used <= documented

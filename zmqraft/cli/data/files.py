@@ -28,6 +28,22 @@ _COLUMNS = {
     "data bytes": "dataSize",
     "file bytes": "fileSize",
 }
+# Help texts. The backspace stops click from rewrapping them.
+_INSPECT_STATES = """\b
+File states:
+  ok, closed  intact
+  open        being written, or left open by a crash
+  truncating  the peer was removing entries
+  torn        a crash interrupted a write
+  changed     modified by zmq-raft
+  unknown     has no checksums
+  DAMAGED     corrupt; the exit status is 1"""
+_VERIFY_STATES = """\b
+File states:
+  ok       all checksums match
+  unknown  well-formed, but written by zmq-raft without checksums
+  torn     has an unacknowledged partial write; the next start repairs it
+  bad      corrupt; the exit status is 1"""
 
 path_argument = click.argument("path", type=click.Path(exists=True), callback=lambda _, __, path: str(PurePath(path)))
 
@@ -42,23 +58,14 @@ def _lock_holder(path: str) -> int | None:
     return None
 
 
-@click.command()
+@click.command(epilog=_INSPECT_STATES)
 @path_argument
 @json_option
 def inspect(path: str, as_json: bool) -> int:
     """Show the term, vote, members, snapshot and log files.
 
     PATH is a data directory, a log directory, or a single file in them. Reads only headers and tables; 'zmqraft data
-    verify' checks all data. Each file has a state:
-
-    \b
-    ok, closed  intact
-    open        being written, or left open by a crash
-    truncating  the peer was removing entries
-    torn        a crash interrupted a write
-    changed     modified by zmq-raft
-    unknown     has no checksums
-    DAMAGED     corrupt; the exit status is 1
+    verify' checks all data.
     """
     kind = detect_kind(OS_FILE_SYSTEM, path)
     files = [
@@ -119,20 +126,13 @@ def _log_record(path: str, files: list[dict[str, Any]]) -> dict[str, Any]:
     return record
 
 
-@click.command()
+@click.command(epilog=_VERIFY_STATES)
 @path_argument
 @json_option
 def verify(path: str, as_json: bool) -> int:
     """Verify the structure and checksums of all data.
 
     PATH is a data directory, a log directory, or a single file in them. Also warns if the directory is world-readable.
-    Each file has a state:
-
-    \b
-    ok       all checksums match
-    unknown  well-formed, but written by zmq-raft without checksums
-    torn     has an unacknowledged partial write; the next start repairs it
-    bad      corrupt; the exit status is 1
     """
     if (holder := _lock_holder(path)) is not None:
         notice(f"{path} is in use by process {holder}; writes in progress may not be verified")

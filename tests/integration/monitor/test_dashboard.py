@@ -1,4 +1,4 @@
-"""The live page in a real browser, while peers of a real cluster die, come back, join and leave.
+"""The dashboard in a real browser, while peers crash, restart, join and leave.
 
 ZMQRAFT_SCREENSHOTS names a directory for screenshots of each state.
 """
@@ -24,14 +24,14 @@ _TIMEOUTS = {"electionTimeoutMin": 1000, "electionTimeoutMax": 1500}
 
 
 def take_screenshots(page: Page, name: str) -> None:
-    """Take screenshots at three widths, in light and dark mode, if somebody wants to see them."""
+    """Take screenshots at three widths, in light and dark mode, if ZMQRAFT_SCREENSHOTS is set."""
     if (directory := os.environ.get("ZMQRAFT_SCREENSHOTS")) is not None:
         for width, dark in ((360, False), (800, True), (1400, False)):
             page.resize(width, dark=dark)
             page.screenshot(Path(directory, f"{name}-{width}.png"))
 
 
-def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
+def test_tracks_failover_and_membership(tmp_path: Path) -> None:
     urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abcd", free_ports(4), strict=True)}
     www = {peer_id: f"http://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
     config = write_config(
@@ -52,28 +52,30 @@ def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
         follower = min({"a", "b", "c"} - {leader})
 
         page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
-        page.wait_for(f"{leader} leads", "3 of 3 peers answer", urls[follower], "connections", "consumer billing")
+        page.wait_for(
+            f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "connections", "consumer billing"
+        )
         take_screenshots(page, "complete")
 
         peers[leader].close()
-        page.wait_for("gone", "2 of 3 peers answer", f"no heartbeat from {leader} for ")
-        assert not page.text().startswith(f"{leader} leads")
+        page.wait_for("down", "2 of 3 peers are up", f"no heartbeat from {leader} for ")
+        assert not page.text().startswith(f"{leader} is the leader")
         take_screenshots(page, "leader-killed")
 
         start(leader)
         start("d", "-b", urls["d"])
         client.request_config_update(None, urls.items())
-        page.wait_for("4 of 4 peers answer", urls["d"])
+        page.wait_for("4 of 4 peers are up", urls["d"])
         take_screenshots(page, "member-added")
 
         client.request_config_update(None, [(each, urls[each]) for each in "abc"])
-        page.wait_for("3 of 3 peers answer")
+        page.wait_for("3 of 3 peers are up")
         assert urls["d"] not in page.text()
         take_screenshots(page, "member-removed")
 
 
-def test_the_page_of_a_removed_peer_does_not_alarm_anybody(tmp_path: Path) -> None:
-    """If there are keys, the members do not answer it any more."""
+def test_removed_peer_shows_no_alarm(tmp_path: Path) -> None:
+    """In an encrypted cluster, the members stop responding to a removed peer."""
     *ports, bind, www = free_ports(4)
     peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("ab", ports, strict=True)]
     url, config = f"http://127.0.0.1:{www}", write_config(tmp_path, peers)
@@ -84,12 +86,12 @@ def test_the_page_of_a_removed_peer_does_not_alarm_anybody(tmp_path: Path) -> No
         page.wait_for("c is not a member", "If it was removed, stop it.")
 
 
-def test_the_page_says_that_there_is_no_leader(tmp_path: Path) -> None:
+def test_shows_missing_leader(tmp_path: Path) -> None:
     ports, (www,) = free_ports(3), free_ports(1)
     peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("abc", ports, strict=True)]
     url = f"http://127.0.0.1:{www}"
     config = write_config(tmp_path, peers)
     admitted(load_settings(config, id="a"))
     with running_peer(config, "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
-        page.wait_for("There is no leader", "1 of 3 peers answer")
+        page.wait_for("No leader", "1 of 3 peers are up")
         take_screenshots(page, "no-leader")
