@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import importlib
 import os
 import sys
@@ -35,7 +36,12 @@ class _LazyGroup(click.Group):
         return [name for names in _SECTIONS.values() for name in names]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return _load(cmd_name) if cmd_name in self.list_commands(ctx) else None
+        names = self.list_commands(ctx)
+        if cmd_name in names:
+            return _load(cmd_name)
+        if not ctx.resilient_parsing and (similar := difflib.get_close_matches(cmd_name, names, 1, 0.75)):
+            ctx.fail(f"No such command {cmd_name!r}. Did you mean {similar[0]!r}?")
+        return None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.list_commands(ctx)))

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from zmqraft.cli.keys import create_file, create_key
+from zmqraft.cli.options import INIT_FILE_NAME
 from zmqraft.cli.output import notice
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME
@@ -46,7 +47,7 @@ def init(directory: Path, addresses: tuple[str, ...], data_dir: Path | None) -> 
     """
     urls = [parse_url(address) for address in addresses]
     directory.mkdir(parents=True, exist_ok=True)
-    config, keys = directory / "cluster.yaml", directory / "keys"
+    config, keys = directory / INIT_FILE_NAME, directory / "keys"
     if config.exists():
         raise ConfigurationError(f"{config} already exists; choose another directory")
     peers = []

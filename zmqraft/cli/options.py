@@ -22,6 +22,8 @@ from zmqraft.server.config.settings import PeerAddress
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
 #: Searched for in the working directory if no file is given.
 _CONFIG_FILE_NAMES = tuple(f"zmqraft.{suffix}" for suffix in ("yaml", "yml", "json", "hjson", "toml"))
+#: Written by ``zmqraft init``, and used if none of those exists.
+INIT_FILE_NAME = "cluster.yaml"
 
 
 class OrderedGroup(click.Group):
@@ -43,7 +45,11 @@ _namespace_option = click.option(
     "--ns", "namespace", metavar="KEY", default=NAMESPACE_DEFAULT, show_default=True, help="Top-level key in that file."
 )
 _config_option = click.option(
-    "-c", "--config", metavar="FILE", envvar="ZMQRAFT_CONFIG", help="Configuration file.  [default: ./zmqraft.yaml]"
+    "-c",
+    "--config",
+    metavar="FILE",
+    envvar="ZMQRAFT_CONFIG",
+    help=f"Configuration file.  [default: ./zmqraft.yaml, or else ./{INIT_FILE_NAME}]",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
 encoding_option = click.option(
@@ -123,8 +129,8 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **arguments: Any,
     ) -> Any:
-        if config is None and not urls and any(Path(name).is_file() for name in _CONFIG_FILE_NAMES):
-            config = str(_check_owner(find_config_file(Path())))
+        if config is None and not urls and (found := find_config_file(Path())):
+            config = str(_check_owner(found))
         peers, file_secret, file_keys = (
             load_for_clients(config, namespace=namespace) if config is not None else ((), b"", None)
         )
@@ -196,20 +202,20 @@ def peer_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         configure_logging(log_level, log_format)
         path = find_config_file(Path()) if config is None else Path(config)
+        if path is None:
+            raise ConfigurationError("no configuration file: pass one with -c, or create one with zmqraft init")
         settings = load_settings(path, namespace=namespace, id=peer_id, bind=bind, pub=pub, www=www)
         return command(settings, **arguments)
 
     return with_settings
 
 
-def find_config_file(directory: Path) -> Path:
-    """Return the configuration file in a directory. Raises ConfigurationError unless there is exactly one."""
+def find_config_file(directory: Path) -> Path | None:
+    """Return the default configuration file in a directory, if any. Raises ConfigurationError if it is ambiguous."""
     found = [directory / name for name in _CONFIG_FILE_NAMES if (directory / name).is_file()]
-    if not found:
-        raise ConfigurationError(f"no configuration file: pass one with -c, or create {_CONFIG_FILE_NAMES[0]} here")
     if len(found) > 1:
         raise ConfigurationError(f"several configuration files: choose one with -c ({', '.join(map(str, found))})")
-    return found[0]
+    return next((path for path in (*found, directory / INIT_FILE_NAME) if path.is_file()), None)
 
 
 def _check_owner(path: Path) -> Path:

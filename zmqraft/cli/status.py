@@ -55,7 +55,9 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
             for name, index in log.consumers.items() if log.is_leader else ():
                 notice(f"consumer {name} has read up to entry {index}, {log.last_applied - index} entries behind")
         errors = {peer_id: response.error for peer_id, _, response in peers}
-        if members and (error := quorum_error([*members.values()], errors)):
+        if not members:
+            notice("no peer responded; select the cluster with -c or --url, or run zmqraft doctor for the cause")
+        elif error := quorum_error([*members.values()], errors):
             notice(f"the cluster cannot accept writes: {error}")
     return 0 if all(response.log for _, _, response in peers) else 1
 

@@ -127,7 +127,7 @@ class _Families:
         yield self.gauge("objects_usable", "Whether the replicated objects are usable.", objects["failure"] is None)
         text = "Number of times that the replicated objects became unusable."
         yield self._family(CounterMetricFamily, "objects_failures", text, {(): objects["failures"]})
-        samples = {}
+        samples: dict[tuple[str, str], int] = {}
         for command, count in objects["commands"].items():
             errors = objects["failedCommands"].get(command, 0)
             samples |= {(command, "result"): count - errors, (command, "exception"): errors}

@@ -58,9 +58,10 @@ def test_command_does_not_import_server_runtime(command: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
-        (["runn"], "zmqraft: No such command 'runn'."),
+        (["runn"], "zmqraft: No such command 'runn'. Did you mean 'run'?"),
         (["log", "append", "--request-id", "A" * 16], "--request-id identifies a single entry"),
         (["log", "append", "--request-id", "x", "y"], "--request-id: not a request id: 'x'"),
+        (["run"], "no configuration file: pass one with -c"),
         (["run", "--port", "1"], "(see zmqraft run --help)"),
         (["log", "append", ""], "DATA is empty"),
         (["log", "append", "-u", "ipc://x", "y"], "--url: invalid url 'ipc://x'"),
@@ -89,8 +90,9 @@ def test_missing_click_suggests_extra(tmp_path: Path) -> None:
 
 
 def test_default_config_file(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match="no configuration file: pass one with -c"):
-        find_config_file(tmp_path)
+    assert find_config_file(tmp_path) is None
+    (tmp_path / "cluster.yaml").touch()
+    assert find_config_file(tmp_path) == tmp_path / "cluster.yaml"
     (tmp_path / "zmqraft.hjson").touch()
     assert find_config_file(tmp_path) == tmp_path / "zmqraft.hjson"
     (tmp_path / "zmqraft.toml").touch()

@@ -316,7 +316,7 @@ def test_verify_zmq_raft_files_are_unknown(tmp_path: Path) -> None:
     assert len(lines) == 5
 
 
-# --- all of them ----------------------------------------------------------------------------------------------------
+# --- all commands ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("tool", TOOLS)

@@ -168,7 +168,7 @@ def test_data_dir_or_port_in_use(one: Path, tmp_path: Path) -> None:
         assert_fails_in_one_line(
             run_command("run", "-c", other, "a", "-b", free, "-p", pub), pub, "another process uses"
         )
-    # The failed starts have not bound the peer's id to the wrong url.
+    # The failed starts have not bound the peer's ID to the wrong URL.
     with build_peer(load_settings(write_config(tmp_path / "other", [["a", f"tcp://{free}"]]), id="a")):
         pass
 
