@@ -14,7 +14,7 @@ OBJECTS = (
         "a refresh does not wait until the entries are applied",
         "",
         changed(LocalUpdates, "_confirmed", "self.wait_applied(reading.result())", "self.wait_applied(0)"),
-        "integration/server/test_local_updates.py::test_a_read_waits_for_entries_that_this_peer_lacks",
+        "integration/server/test_local_updates.py::test_read_waits_for_missing_entries",
     ),
     # This and the next two need nearly all applications to be upgraded or restarted at the right moments.
     RareMutant(

@@ -155,14 +155,20 @@ SERVER = (
         "the secret is not checked",
         "W24",
         changed(Engine, "_dispatch", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
-        ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "leader"}),
+        (
+            "integration/server/test_hostile_messages.py::test_engine_survives_hostile_requests",
+            {"seed": 0, "role": "leader"},
+        ),
     ),
     # The simulator sends no malformed messages.
     UnsimulatedMutant(
         "a malformed message stops the peer",
         "W24",
         changed(Engine, "receive_other", 'self._drop("malformed message", error)', "raise"),
-        ("integration/server/test_hostile_messages.py::test_an_engine_takes_anything", {"seed": 0, "role": "follower"}),
+        (
+            "integration/server/test_hostile_messages.py::test_engine_survives_hostile_requests",
+            {"seed": 0, "role": "follower"},
+        ),
     ),
     # --- membership ---
     Mutant(
@@ -255,13 +261,13 @@ SERVER = (
         "a snapshot contains the newest configuration, not that of its index",
         "25, 26",
         changed(compaction, "configuration_at", "if at <= index:", "if True:"),
-        "integration/server/test_compaction.py::test_the_configuration_at_an_index_is_what_was_committed_there",
+        "integration/server/test_compaction.py::test_configuration_at_committed_index",
     ),
     # Needs a power loss right after installing a snapshot that contains a membership change.
     RareMutant(
         "a restarted peer ignores the configuration in its snapshot",
         "W7",
         changed(startup, "recover_configurations", "if context.peers is not None:", "if False:"),
-        "integration/server/test_compaction.py::test_a_peer_starts_with_the_configuration_of_its_snapshot",
+        "integration/server/test_compaction.py::test_starts_with_snapshot_configuration",
     ),
 )

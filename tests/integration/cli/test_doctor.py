@@ -223,7 +223,7 @@ def test_findings_from_peer_status(tmp_path: Path) -> None:
     for reason, remedies in [
         ("billing and state must read the entries up to 9 first", ["Restart billing and state."]),
         ("the state machine must apply the entries up to 9 first", []),
-        ("the request ids up to entry 9 must be forgotten first, because billing may run zmq-raft", []),
+        ("the request ids up to entry 9 must expire first, because billing may run zmq-raft", []),
     ]:
         behind = findings(leader, log={"consumers": consumers, "waits_for": reason})
         assert [each.remedy.partition(" If ")[0] for each in behind if each.kind == "consumer behind"] == remedies

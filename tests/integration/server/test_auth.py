@@ -1,4 +1,4 @@
-"""Peers with keys: who gets in, what each role may do, and how keys are replaced."""
+"""Authentication and authorization: which keys can connect, what each role allows, and revocation."""
 
 from __future__ import annotations
 
@@ -34,35 +34,32 @@ from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
 
-#: How long a client waits for an answer that never comes, in seconds.
-VAIN_S = 1.5
-#: All that the protocol has.
+#: Seconds to wait for a response that is not expected to arrive.
+SILENCE_S = 1.5
 MESSAGE_TYPES = sorted(
     {each.message_type for each in vars(Protocols).values() if isinstance(each, FramesProtocol) and each.message_type}
 )
 
 
 def make_keys(directory: Path) -> Path:
-    """Create a key for each role of clients. Each file has the name of its role."""
+    """Create one key per client role, in a file named after the role."""
     for role in ("reader", "writer", "admin"):
         create_key(directory / role, role)
     return directory
 
 
-def forget(directory: Path, name: str) -> None:
-    """Remove a key from the authorized ones."""
+def revoke(directory: Path, name: str) -> None:
     path = directory / AUTHORIZED_NAME
     lines = path.read_text().splitlines(keepends=True)
     path.write_text("".join(line for line in lines if not line.endswith(f" {name}\n")))
 
 
-def protected(directory: Path, size: int, keys: Path) -> list[Settings]:
+def secure_settings(directory: Path, size: int, keys: Path) -> list[Settings]:
     """Return settings for peers with keys and without a secret."""
     return cluster_settings(directory, size, keys=keys, secret=b"")
 
 
 def wait_until_closed(connection: socket.socket) -> None:
-    """Wait until the peer closes a connection."""
     with contextlib.suppress(ConnectionError):
         while connection.recv(1000):
             pass
@@ -83,16 +80,16 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def peer(keys: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZmqRaft]:
-    """A cluster of one peer."""
-    with running(protected(tmp_path_factory.mktemp("peer"), 1, keys)) as (peer,):
+    """A single-peer cluster."""
+    with running(secure_settings(tmp_path_factory.mktemp("peer"), 1, keys)) as (peer,):
         yield peer
 
 
 # --- roles ----------------------------------------------------------------------------------------------------------
 
 
-def test_each_message_needs_a_role() -> None:
-    """What a new message needs is a decision. Without one, it needs the role of a writer."""
+def test_required_role_per_message_type() -> None:
+    """A new message type must be assigned a role here. The default is the writer role."""
     roles = {role: set[bytes]() for role in KeyRole}
     for message_type in MESSAGE_TYPES:
         roles[role_for(message_type, 4)].add(message_type)
@@ -123,32 +120,32 @@ def test_each_message_needs_a_role() -> None:
             b"zmqraft.transfer",
         },
     }
-    # Only a peer says who it is.
+    # Only peers append their id.
     assert role_for(constants.CAPABILITIES, 5) is role_for(constants.UPDATES, 7) is KeyRole.PEER
     assert role_for(constants.UPDATES, 6) is KeyRole.WRITER
-    assert role_for(b"a state machine's own", 4) is KeyRole.WRITER
+    assert role_for(b"custom", 4) is KeyRole.WRITER
 
 
-def test_a_reader_reads_and_a_writer_writes(peer: ZmqRaft, keys: Path) -> None:
+def test_reader_and_writer_permissions(peer: ZmqRaft, keys: Path) -> None:
     with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as writer:
         index = writer.request_update(None, b"data")
         with pytest.raises(
-            AccessDeniedError, match="the key writer has the role writer, and this needs the role admin"
+            AccessDeniedError, match="the key writer has the role writer, but this request requires the role admin"
         ):
             writer.request_config_update(None, [("1", peer.url)])
     with ZmqRaftSubscriber(peer.url, keys=keys / "reader", timeout=WAIT_TIMEOUT_S, last_index=index - 1) as reader:
         assert reader.get(WAIT_TIMEOUT_S).data == b"data"
         assert reader.read_index() >= index
         with pytest.raises(
-            AccessDeniedError, match="the key reader has the role reader, and this needs the role writer"
+            AccessDeniedError, match="the key reader has the role reader, but this request requires the role writer"
         ):
             reader.request_update(None, b"data")
         with pytest.raises(AccessDeniedError):
-            reader.request_message(b"a state machine's own")
+            reader.request_message(b"custom")
 
 
-def test_only_peers_take_part_in_raft(peer: ZmqRaft, keys: Path) -> None:
-    """The strongest client sends votes, entries and snapshots of a later term. Nothing happens."""
+def test_admin_cannot_send_raft_rpcs(peer: ZmqRaft, keys: Path) -> None:
+    """Even an admin cannot inject votes, entries or snapshots with a later term."""
     term, log_end = peer.engine.raft.current_term, peer.engine.raft.log.last_index
     later = term + 5
     forged = [
@@ -165,16 +162,16 @@ def test_only_peers_take_part_in_raft(peer: ZmqRaft, keys: Path) -> None:
             client.send(b"\1", *frames)
             message_id, marker, reason = client.receive()
             assert (message_id, marker) == (b"\1", constants.DENIED)
-            assert b"needs the role peer" in reason
+            assert b"requires the role peer" in reason
     assert (peer.state, peer.engine.raft.current_term) == ("leader", term)
 
 
 @pytest.mark.parametrize("role", [KeyRole.READER, KeyRole.WRITER, KeyRole.ADMIN])
-def test_each_role_is_denied_what_it_may_not_send(peer: ZmqRaft, keys: Path, role: KeyRole) -> None:
+def test_denies_messages_above_role(peer: ZmqRaft, keys: Path, role: KeyRole) -> None:
     with RawClient(peer.url, keys=Keys(keys / role.name.lower())) as client:
         for number, message_type in enumerate(MESSAGE_TYPES):
             client.send(bytes([number]), message_type, peer.secret)
-        # Refusals may overtake other replies, but not by a whole round trip.
+        # Denials may overtake other replies, but not by a whole round trip.
         replies = [
             reply
             for _ in range(2)
@@ -184,8 +181,8 @@ def test_each_role_is_denied_what_it_may_not_send(peer: ZmqRaft, keys: Path, rol
     assert denied == {each for each in MESSAGE_TYPES if role < role_for(each, 4)}
 
 
-def test_strangers_send_each_message_in_vain(peer: ZmqRaft, tmp_path: Path) -> None:
-    """They have another key, or they skip the handshake with keys."""
+def test_unauthenticated_messages_have_no_effect(peer: ZmqRaft, tmp_path: Path) -> None:
+    """The client either has an unknown key or skips the CURVE handshake."""
 
     def frame(data: bytes, flags: int = 0) -> bytes:
         return bytes([flags, len(data)]) + data
@@ -196,12 +193,12 @@ def test_strangers_send_each_message_in_vain(peer: ZmqRaft, tmp_path: Path) -> N
     def port_of(peer: ZmqRaft) -> int:
         return int(peer.settings.bind_url.rpartition(":")[2])
 
-    def seen(peer: ZmqRaft) -> tuple[object, ...]:
-        """Return what the messages change if they reach the peer. Most of them are malformed."""
+    def observed(peer: ZmqRaft) -> tuple[object, ...]:
+        """Return the state that the messages would change. Most of them are malformed."""
         raft, dropped = peer.engine.raft, peer.engine.dropped
         return raft.current_term, raft.log.last_index, dropped["malformed message"], dropped["not allowed"]
 
-    before, refused = seen(peer), peer.engine.dropped["refused connection"]
+    before, refused = observed(peer), peer.engine.dropped["refused connection"]
     for mechanism in (b"NULL", b"CURVE"):
         with socket.create_connection(("127.0.0.1", port_of(peer)), WAIT_TIMEOUT_S) as connection:
             connection.sendall(b"\xff" + bytes(8) + b"\x7f\3\0" + mechanism.ljust(52, b"\0"))
@@ -215,19 +212,19 @@ def test_strangers_send_each_message_in_vain(peer: ZmqRaft, tmp_path: Path) -> N
         for message_type in MESSAGE_TYPES:
             client.send_multipart([b"\1", message_type, peer.secret])
         wait_for(lambda: peer.engine.dropped["refused connection"] > refused, "the refusal")
-    assert seen(peer) == before
-    # Without keys, the same messages arrive.
+    assert observed(peer) == before
+    # Control: the same messages do reach a peer without keys.
     with running_cluster(tmp_path, 1) as (open_peer,):
-        before = seen(open_peer)
+        before = observed(open_peer)
         with RawConnection(port_of(open_peer), b"DEALER") as connection:
             connection.socket.sendall(messages(open_peer.secret))
-            wait_for(lambda: seen(open_peer) != before, "the messages")
+            wait_for(lambda: observed(open_peer) != before, "the messages")
 
 
-def test_an_admin_adds_a_peer(tmp_path: Path) -> None:
-    """The change carries the key of the new peer, so nobody else needs to learn of it."""
+def test_admin_can_add_peer(tmp_path: Path) -> None:
+    """The configuration change carries the new peer's key, so no other setup is needed."""
     keys = make_keys(tmp_path / "keys")
-    first, second = protected(tmp_path, 2, keys)
+    first, second = secure_settings(tmp_path, 2, keys)
     url = second.url
     with running([replace(first, peers=first.peers[:1])]) as (peer,):
         joining = replace(second, peers=first.peers[:1], router_bind=second.bind_url, broadcast=BroadcastSettings())
@@ -241,18 +238,18 @@ def test_an_admin_adds_a_peer(tmp_path: Path) -> None:
             assert {peer.state, other.state} == {"leader", "follower"}
 
 
-def test_a_peer_can_close_while_its_keys_are_refreshed(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that checks keys may end by itself, just before it is told to. Closing the peer then took forever."""
+def test_authenticator_close_does_not_hang(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The authenticator thread may exit just before the wake-up message is sent, which must not block."""
     with zmq.Context() as context:
-        doorkeeper = ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1").__enter__()
+        authenticator = ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1").__enter__()
         connect = zmq.Socket.connect
 
         def connect_slowly(waker: zmq.Socket[bytes], address: str) -> None:
             connect(waker, address)
-            doorkeeper._thread.join()
+            authenticator._thread.join()
 
         monkeypatch.setattr(zmq.Socket, "connect", connect_slowly)
-        closing = threading.Thread(target=doorkeeper.__exit__, args=(None, None, None), daemon=True)
+        closing = threading.Thread(target=authenticator.__exit__, args=(None, None, None), daemon=True)
         closing.start()
         closing.join(WAIT_TIMEOUT_S / 4)
         assert not closing.is_alive()
@@ -261,14 +258,12 @@ def test_a_peer_can_close_while_its_keys_are_refreshed(keys: Path, monkeypatch: 
 # --- connections ----------------------------------------------------------------------------------------------------
 
 
-def test_a_client_is_told_why_it_does_not_get_in(
-    peer: ZmqRaft, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    stranger = make_keys(tmp_path / "others") / "writer"
-    other_key = Keys(stranger).public
+def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    unknown = make_keys(tmp_path / "others") / "writer"
+    other_key = Keys(unknown).public
     reasons = {
-        (with_key(peer.url, other_key), stranger): f"uses keys, but keeps closing handshakes for the key {other_key}",
-        (peer.url, stranger): f"does not accept the key of this program: add its public key, {other_key}",
+        (with_key(peer.url, other_key), unknown): f"uses keys, but keeps closing handshakes for the key {other_key}",
+        (peer.url, unknown): f"does not accept the key of this program: add its public key, {other_key}",
         (peer.url, None): "accepts only encrypted connections: set keys to the path of a key file",
     }
     for (url, path), reason in reasons.items():
@@ -280,57 +275,55 @@ def test_a_client_is_told_why_it_does_not_get_in(
     assert f"which has the unknown key {other_key}" in caplog.text
 
 
-def test_a_client_with_keys_never_connects_without_one(peer: ZmqRaft, keys: Path) -> None:
+def test_client_with_keys_requires_server_key(peer: ZmqRaft, keys: Path) -> None:
     with pytest.raises(ConfigurationError, match="needs the public key of its peer"):
         ZmqRaftClient(split_key(peer.url)[0], keys=keys / "writer")
 
 
-def test_a_key_file_that_cannot_be_found_is_an_error_of_the_configuration() -> None:
-    """The system also answers like this if the program may not search the directory."""
+def test_unusable_key_path_is_configuration_error() -> None:
+    """Covers errors other than a missing file, such as a directory without search permission."""
     with pytest.raises(ConfigurationError, match="File name too long"):
         Keys("k" * 300)
 
 
-def test_nobody_gets_in_without_a_doorkeeper(keys: Path) -> None:
-    """By default, libzmq would let everybody in."""
+def test_rejects_all_without_authenticator(keys: Path) -> None:
+    """By default, libzmq would accept every key."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         key = Keys(keys / "admin")
         key.protect_listener(router)
         port = router.bind_to_random_port("tcp://127.0.0.1")
         with (
-            ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, timeout=VAIN_S) as client,
+            ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, timeout=SILENCE_S) as client,
             pytest.raises(RequestTimeoutError),
         ):
             client.request_config()
         assert not router.poll(0)
 
 
-def test_many_refusals_keep_nobody_else_waiting(keys: Path) -> None:
-    """After a few unknown keys in a second, further ones have to wait for their answer."""
+def test_rejection_flood_does_not_delay_authorized_keys(keys: Path) -> None:
+    """Rejections above the rate limit are delayed."""
     public = bytes.fromhex(Keys(keys / "reader").public)
     with zmq.Context() as context, context.socket(zmq.DEALER) as libzmq:
-        with ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1") as doorkeeper:
+        with ZapAuthenticator(context, Access(key_of_peer(keys / "1")), "1") as authenticator:
             libzmq.linger = 0
             libzmq.connect("inproc://zeromq.zap.01")
             for number in range(3 * REJECTIONS_MAX + 1):
                 key = public if number == 3 * REJECTIONS_MAX else bytes([number]) * 32
                 request = [b"1.0", b"%d" % number, b"zmqraft", b"10.0.0.1", b"", b"CURVE", key]
                 libzmq.send_multipart([b"", *request])
-            answers = [libzmq.recv_multipart()[2:4] for _ in range(3 * REJECTIONS_MAX + 1)]
-        numbers = [int(number) for number, _ in answers]
-        assert [int(number) for number, status in answers if status == b"200"] == [3 * REJECTIONS_MAX]
-        # The one with a known key has not waited for those before it.
+            responses = [libzmq.recv_multipart()[2:4] for _ in range(3 * REJECTIONS_MAX + 1)]
+        numbers = [int(number) for number, _ in responses]
+        assert [int(number) for number, status in responses if status == b"200"] == [3 * REJECTIONS_MAX]
+        # The authorized key overtook the delayed rejections.
         assert numbers.index(3 * REJECTIONS_MAX) < len(numbers) - 1
         assert sorted(numbers) == list(range(3 * REJECTIONS_MAX + 1))
-        assert doorkeeper.rejected == 3 * REJECTIONS_MAX
+        assert authenticator.rejected == 3 * REJECTIONS_MAX
 
 
-def test_a_peer_stops_if_nobody_checks_keys_any_more(
-    keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_peer_stops_if_authenticator_dies(keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.server.transport.auth.ZapAuthenticator._respond", lambda self, request: None)
     monkeypatch.setattr(threading, "excepthook", lambda problem: None)
-    (settings,) = protected(tmp_path, 1, keys)
+    (settings,) = secure_settings(tmp_path, 1, keys)
     with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
         client.submit_config()
         assert peer.wait_closed(WAIT_TIMEOUT_S)
@@ -338,13 +331,11 @@ def test_a_peer_stops_if_nobody_checks_keys_any_more(
 
 
 @pytest.mark.parametrize("step", ["exists", "read_text"])
-def test_keys_stay_as_they_were_while_the_file_cannot_be_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
-) -> None:
-    """Then the file is read after all, so that a key that was taken away does not keep its role."""
+def test_keeps_keys_while_file_is_unreadable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    """The file is reloaded once it is readable again, so that a revoked key loses its role."""
     keys = make_keys(tmp_path)
     access, reader = Access(key_of_peer(keys / "1")), Keys(keys / "reader").public
-    forget(keys, "reader")
+    revoke(keys, "reader")
 
     def fail(*arguments: object, **options: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -360,7 +351,7 @@ def test_keys_stay_as_they_were_while_the_file_cannot_be_read(
     assert reader not in access.roles
 
 
-def test_a_file_that_hangs_does_not_hold_up_the_peer(tmp_path: Path) -> None:
+def test_hung_key_file_does_not_block_peer(tmp_path: Path) -> None:
     keys = make_keys(tmp_path)
     access = Access(key_of_peer(keys / "1"))
     path = keys / AUTHORIZED_NAME
@@ -375,8 +366,8 @@ def test_a_file_that_hangs_does_not_hold_up_the_peer(tmp_path: Path) -> None:
         reading.result(WAIT_TIMEOUT_S)
 
 
-class Listener(StateMachineBase):
-    """Counts its messages."""
+class MessageCounter(StateMachineBase):
+    """Counts the messages that it receives."""
 
     count = 0
 
@@ -388,9 +379,9 @@ class Listener(StateMachineBase):
 
 
 @pytest.mark.parametrize("has_keys", [False, True])
-def test_with_keys_recorded_messages_cannot_be_sent_again(tmp_path: Path, keys: Path, has_keys: bool) -> None:
-    machine, recorded = Listener(), bytearray()
-    (settings,) = protected(tmp_path, 1, keys) if has_keys else cluster_settings(tmp_path, 1)
+def test_keys_prevent_replay(tmp_path: Path, keys: Path, has_keys: bool) -> None:
+    machine, recorded = MessageCounter(), bytearray()
+    (settings,) = secure_settings(tmp_path, 1, keys) if has_keys else cluster_settings(tmp_path, 1)
     port = settings.bind_url.rpartition(":")[2]
     with build_peer(settings, state_machine=lambda _: machine) as peer, Links() as links:
         link = links.open(int(port))
@@ -398,30 +389,30 @@ def test_with_keys_recorded_messages_cannot_be_sent_again(tmp_path: Path, keys: 
         with RawClient(
             peer.url.replace(port, str(link.port)), keys=Keys(keys / "writer") if has_keys else None
         ) as client:
-            client.send(b"\1", b"question", peer.secret)
+            client.send(b"\1", b"request", peer.secret)
             wait_for(lambda: machine.count, "the message")
             with (
-                socket.create_connection(("127.0.0.1", int(port)), WAIT_TIMEOUT_S) as thief,
-                thief.makefile("rb") as answers,
+                socket.create_connection(("127.0.0.1", int(port)), WAIT_TIMEOUT_S) as attacker,
+                attacker.makefile("rb") as responses,
             ):
-                # The greeting, the first command of the handshake, which begins with its size, and the rest.
+                # Replay the greeting, the first handshake command (which starts with its size), and then the rest.
                 end = 66 + recorded[65]
-                thief.sendall(recorded[:64])
-                answers.read(64)
-                thief.sendall(recorded[64:end])
-                answers.read(answers.read(2)[1])
-                thief.sendall(recorded[end:])
+                attacker.sendall(recorded[:64])
+                responses.read(64)
+                attacker.sendall(recorded[64:end])
+                responses.read(responses.read(2)[1])
+                attacker.sendall(recorded[end:])
                 if has_keys:
-                    wait_until_closed(thief)
+                    wait_until_closed(attacker)
                 else:
                     wait_for(lambda: machine.count == 2, "the repeated message")
         assert machine.count == (1 if has_keys else 2)
 
 
-def test_a_key_can_be_added_and_taken_away(tmp_path: Path) -> None:
-    """The peer need not restart, and the connections of the client end."""
+def test_adds_and_revokes_key(tmp_path: Path) -> None:
+    """No restart is needed, and revocation applies to open connections."""
     keys = make_keys(tmp_path / "keys")
-    with running(protected(tmp_path, 1, keys)) as (peer,):
+    with running(secure_settings(tmp_path, 1, keys)) as (peer,):
         create_key(keys / "late", "writer")
         with (
             ZmqRaftClient(peer.url, keys=keys / "late", timeout=WAIT_TIMEOUT_S) as client,
@@ -430,19 +421,19 @@ def test_a_key_can_be_added_and_taken_away(tmp_path: Path) -> None:
             index = client.request_update(None, b"first")
             while subscriber.get(WAIT_TIMEOUT_S).index < index:
                 pass
-            forget(keys, "late")
+            revoke(keys, "late")
             with pytest.raises(AccessDeniedError, match="removed"):
                 list(client.request_updates(itertools.repeat(b"more"), in_flight=1))
             with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as other:
-                # The publisher reads the file a little later or earlier.
+                # The publisher reloads the file on its own schedule.
                 with contextlib.suppress(RequestTimeoutError):
-                    while subscriber.get(VAIN_S):
+                    while subscriber.get(SILENCE_S):
                         other.request_update(None, b"more")
                 last = other.request_update(None, b"not for the subscriber")
             assert subscriber.last_index < last
 
 
-def test_a_peer_that_awaits_its_promotion_may_write_but_not_vote(keys: Path) -> None:
+def test_learner_can_write_but_not_vote(keys: Path) -> None:
     own = key_of_peer(keys / "1")
     own.learners = frozenset({"new"})
     access = Access(own)

@@ -1,4 +1,4 @@
-"""What peers publish. The tests of subscribers are in `tests/integration/client`."""
+"""The publisher. Subscribers are tested in `tests/integration/client`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def secret() -> bytes:
 
 
 @pytest.fixture
-def leading(secret: bytes) -> Iterator[BroadcastStateMachine]:
+def publisher(secret: bytes) -> Iterator[BroadcastStateMachine]:
     (port,) = free_ports(1)
     machine = BroadcastStateMachine(f"tcp://127.0.0.1:{port}", heartbeat_interval_ms=500)
     machine.start(cast(Any, SimpleNamespace(secret=secret)))
@@ -38,7 +38,7 @@ def leading(secret: bytes) -> Iterator[BroadcastStateMachine]:
 
 
 class Subscribers:
-    """SUB sockets that are connected to a machine, by their topics."""
+    """SUB sockets connected to a publisher, by topic."""
 
     def __init__(self, machine: BroadcastStateMachine, *topics: bytes) -> None:
         self._machine = machine
@@ -54,8 +54,8 @@ class Subscribers:
     def __exit__(self, *_: object) -> None:
         self.context.destroy(linger=0)
 
-    def hear(self, topic: bytes) -> list[bytes]:
-        """Publish heartbeats until the subscriber with this topic gets one."""
+    def receive(self, topic: bytes) -> list[bytes]:
+        """Publish heartbeats until the subscriber with this topic receives one."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not self.sockets[topic].poll(10):
             assert time.monotonic() < deadline
@@ -63,27 +63,27 @@ class Subscribers:
         return self.sockets[topic].recv_multipart()
 
 
-def test_only_subscribers_who_know_the_secret_get_anything(leading: BroadcastStateMachine) -> None:
+def test_subscription_requires_whole_secret(publisher: BroadcastStateMachine) -> None:
     """Every message begins with the secret, so an empty subscription would reveal it."""
-    with Subscribers(leading, b"", b"s", b"secre", b"secret!", b"another", b"secret") as subscribers:
+    with Subscribers(publisher, b"", b"s", b"secre", b"secret!", b"another", b"secret") as subscribers:
         for _ in range(10):
-            assert subscribers.hear(b"secret") == [b"secret", b"\1", b"\0"]
-        # On a busy machine, more heartbeats than it has read are on their way to the one that knows the secret.
+            assert subscribers.receive(b"secret") == [b"secret", b"\1", b"\0"]
+        # Skip the valid subscriber: under load, it may still have unread heartbeats.
         others = [socket for topic, socket in subscribers.sockets.items() if topic != b"secret"]
         assert [socket for socket in others if socket.poll(100)] == []
-    assert leading.dropped["refused subscription"] >= len(others)
+    assert publisher.dropped["refused subscription"] >= len(others)
 
 
 @pytest.mark.parametrize("secret", [b""])
-def test_an_empty_secret_needs_no_knowledge(leading: BroadcastStateMachine) -> None:
-    with Subscribers(leading, b"") as subscribers:
-        assert subscribers.hear(b"") == [b"", b"\1", b"\0"]
+def test_empty_secret_allows_empty_subscription(publisher: BroadcastStateMachine) -> None:
+    with Subscribers(publisher, b"") as subscribers:
+        assert subscribers.receive(b"") == [b"", b"\1", b"\0"]
 
 
-def test_a_subscriber_that_confuses_libzmq_gets_nothing(leading: BroadcastStateMachine) -> None:
+def test_invalid_subscription_does_not_leak_messages(publisher: BroadcastStateMachine) -> None:
     """After an invalid subscription, libzmq would apply the next one to another connection, perhaps the attacker's."""
-    port = int(leading.url.rpartition(":")[2])
-    socket = leading._socket
+    port = int(publisher.url.rpartition(":")[2])
+    socket = publisher._socket
     assert socket is not None
 
     def arrived() -> None:
@@ -94,28 +94,28 @@ def test_a_subscriber_that_confuses_libzmq_gets_nothing(leading: BroadcastStateM
     with RawConnection(port, b"SUB") as hostile:
         hostile.send_frame(b"\2 is no subscription")
         arrived()
-        with Subscribers(leading, b"secret") as subscribers:
+        with Subscribers(publisher, b"secret") as subscribers:
             arrived()
             hostile.send_frame(b"\1")
             arrived()
-            assert subscribers.hear(b"secret") == [b"secret", b"\1", b"\0"]
+            assert subscribers.receive(b"secret") == [b"secret", b"\1", b"\0"]
         with pytest.raises(ConnectionError):
             hostile.read(1)
 
 
-def test_a_heartbeat_goes_early_with_what_is_done_anyway(leading: BroadcastStateMachine) -> None:
-    """Within the last fifth of the interval, any turn sends the heartbeat, so the peer need not wake up for it."""
-    deadline = leading.tick(0.0)
+def test_heartbeat_is_sent_early_when_awake(publisher: BroadcastStateMachine) -> None:
+    """In the last fifth of the interval, any iteration sends the heartbeat, which saves a wake-up."""
+    deadline = publisher.tick(0.0)
     assert deadline is not None
     assert time.monotonic() < deadline <= time.monotonic() + 0.5
-    assert leading.tick(deadline - 0.11) == deadline
-    following = leading.tick(deadline - 0.09)
+    assert publisher.tick(deadline - 0.11) == deadline
+    following = publisher.tick(deadline - 0.09)
     assert following is not None
     assert following > deadline
 
 
 class Slow(StateMachineBase):
-    """Applies entries in a thread of its own."""
+    """Applies entries slowly, in the applier thread."""
 
     def __init__(self, indexes: list[int]) -> None:
         self.indexes = indexes
@@ -125,7 +125,7 @@ class Slow(StateMachineBase):
         self.indexes.append(entries.last_index)
 
 
-def test_a_peer_with_another_state_machine_publishes_what_that_has_applied(tmp_path: Path) -> None:
+def test_publishes_entries_applied_by_custom_state_machine(tmp_path: Path) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
     broadcast = BroadcastSettings(url=f"tcp://127.0.0.1:{free_ports(1)[0]}", broadcast_heartbeat_interval=50)
     settings = dataclasses.replace(settings, broadcast=broadcast)
@@ -137,8 +137,8 @@ def test_a_peer_with_another_state_machine_publishes_what_that_has_applied(tmp_p
         heartbeats.append(index)
         published.extend((entry.index, entry.index <= max(applied)) for entry in entries)
 
-    def follow() -> int:
-        """Start the peer, make an update, and read the log to its end. Return the index of the update."""
+    def run_peer() -> int:
+        """Start the peer, submit an update, read the whole log, and return the index of the update."""
         heartbeats.clear()
         with (
             build_peer(settings, state_machine=lambda _: Slow(applied)) as peer,
@@ -151,8 +151,8 @@ def test_a_peer_with_another_state_machine_publishes_what_that_has_applied(tmp_p
             wait_for(lambda: (last, True) in published, "the entry")
         return last
 
-    first = follow()
-    assert follow() > first
-    # What is in the log at a start is left to subscribers to fetch.
+    first = run_peer()
+    assert run_peer() > first
+    # Entries that predate a start are not published again.
     assert published.count((first, True)) == 1
     assert all(was_applied for _, was_applied in published)

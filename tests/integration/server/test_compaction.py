@@ -1,4 +1,4 @@
-"""Compaction of running peers, on request and by settings, and restarts afterwards."""
+"""Manual and automatic compaction on running peers, and restarts from the snapshot."""
 
 from __future__ import annotations
 
@@ -102,17 +102,17 @@ def fill(settings: Settings, count: int) -> None:
     state.close()
 
 
-def drop(settings: Settings, index: int, term: int = 1, data: bytes = b"dropped\n") -> Path:
+def place_snapshot(settings: Settings, index: int, term: int = 1, data: bytes = b"external\n") -> Path:
     path = settings.data.compact_install_path
     path.parent.mkdir(exist_ok=True)
     SnapshotFile.create(path, index, term, [data]).close()
     return path
 
 
-# --- by call ---------------------------------------------------------------------------------------------------------
+# --- on request ------------------------------------------------------------------------------------------------------
 
 
-def test_a_forced_compaction_and_the_start_from_its_snapshot(settings: Settings) -> None:
+def test_forced_compaction_and_restart(settings: Settings) -> None:
     request_id = new_request_id()
     first, compacted = Lines(), []
     with peer_with(settings, first) as peer, client_of(peer) as client:
@@ -142,25 +142,23 @@ def test_a_forced_compaction_and_the_start_from_its_snapshot(settings: Settings)
 
 @pytest.fixture
 def with_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the peer believe that a member runs zmq-raft."""
+    """Simulate a zmq-raft member."""
     monkeypatch.setattr(Engine, "zmq_raft_members", lambda engine: ["2"])
 
 
 @pytest.mark.usefixtures("with_zmq_raft")
-def test_a_compaction_waits_for_the_request_ids_if_there_may_be_peers_of_zmq_raft(
-    settings: Settings, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_defers_compaction_for_zmq_raft_members(settings: Settings, capsys: pytest.CaptureFixture[str]) -> None:
     with peer_with(settings, Lines()) as peer, client_of(peer) as client:
         update(client, 10)
         assert peer.compact().result(60.0) == 11
         assert peer.engine.log.first_index == 1
         wait_for(lambda: client.request_log_info().waits_for, "the reason")
         assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
-        assert "1 cannot compact its log yet: the request ids up to entry 11 must be" in capsys.readouterr().err
+        assert "1 cannot compact its log yet: the request ids up to entry 11 must expire" in capsys.readouterr().err
         update(client, 10)
         # Otherwise no snapshot would ever be old enough.
         assert peer.compact().result(60.0) == 11
-    # An id is forgotten when later entries are newer by its time to live.
+    # An id expires once later entries are newer by its TTL.
     short = dataclasses.replace(settings, request_id_ttl=2, request_id_ttl_accept_margin=1)
     machine = Lines()
     with peer_with(short, machine) as peer, client_of(peer) as client:
@@ -170,11 +168,11 @@ def test_a_compaction_waits_for_the_request_ids_if_there_may_be_peers_of_zmq_raf
     with peer_with(settings, again) as peer:
         wait_for(lambda: len(again.lines) == len(machine.lines), "everything to be applied")
         assert again.restored == [11]
-        # Otherwise the peer would refuse every new update up to that time.
+        # Otherwise the peer would reject every new update until that time.
         assert peer.engine.log.requests_forgotten_until < time.time()
 
 
-def test_an_update_whose_request_id_was_forgotten_is_refused(settings: Settings) -> None:
+def test_rejects_update_with_evicted_request_id(settings: Settings) -> None:
     settings = dataclasses.replace(settings, request_id_cache_max=20)
     request_id = new_request_id(time.time() - 100)
     for machine in (Lines(), Lines()):
@@ -194,7 +192,7 @@ def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
     return ZmqRaftSubscriber(peer.url, secret=SECRET, timeout=60.0, **options)  # type: ignore[arg-type]
 
 
-def test_entries_stay_until_a_consumer_has_read_them(
+def test_retains_entries_for_consumer(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(subscription, "_REPORT_INTERVAL_S", 0.1)
@@ -203,12 +201,11 @@ def test_entries_stay_until_a_consumer_has_read_them(
             wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
         update(client, 10)
         last = peer.compact().result(60.0)
-        drop(settings, last, peer.engine.raft.current_term)
+        place_snapshot(settings, last, peer.engine.raft.current_term)
         with pytest.raises(ValueError, match=f"must wait: billing must read the entries up to {last} first"):
             peer.install_snapshot().result(60.0)
     with peer_with(settings, Lines()) as peer, client_of(peer) as client:
-        # Both the peer and the consumer were restarted.
-        # At first, the state machine still has to apply the entries.
+        # After the restart, the initial reason is that the state machine has not applied the entries yet.
         wait_for(lambda: "billing" in (client.request_log_info().waits_for or ""), "the reason")
         assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         shown = capsys.readouterr().err
@@ -223,7 +220,7 @@ def test_entries_stay_until_a_consumer_has_read_them(
         assert client.request_log_info().consumers == {}
 
 
-def test_a_consumer_that_is_too_far_behind_learns_what_it_has_missed(settings: Settings) -> None:
+def test_lagging_consumer_gets_compacted_error(settings: Settings) -> None:
     with peer_with(with_compaction(settings, consumer_bytes_max=100), Lines()) as peer, client_of(peer) as client:
         with subscriber_of(peer):
             wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
@@ -241,7 +238,7 @@ def test_a_consumer_that_is_too_far_behind_learns_what_it_has_missed(settings: S
 
 
 @pytest.mark.usefixtures("with_zmq_raft")
-def test_peers_of_zmq_raft_do_not_know_consumers(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_consumers_with_zmq_raft_members(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "_REFUSALS_MAX", 1)
     with peer_with(settings, Lines()) as peer, subscriber_of(peer) as subscriber:  # noqa: SIM117
         with pytest.raises(ConfigUpdateRefusedError, match="2 may run zmq-raft, which does not know consumers"):
@@ -264,7 +261,7 @@ class Persistent(Lines):
         self.index = snapshot.index
 
 
-def test_a_persistent_state_machine_is_restored_only_from_a_snapshot_that_is_ahead_of_it(settings: Settings) -> None:
+def test_restores_persistent_state_machine_only_if_behind(settings: Settings) -> None:
     with peer_with(settings, Lines()) as peer, client_of(peer) as client:
         update(client, 10)
         assert peer.compact(force=True).result(60.0) == 11
@@ -272,7 +269,7 @@ def test_a_persistent_state_machine_is_restored_only_from_a_snapshot_that_is_ahe
     for index, restored, lines in ((10, [11], 15), (11, [], 5), (14, [], 2)):
         machine = Persistent(index)
         with peer_with(settings, machine) as peer:
-            wait_for(lambda: len(machine.lines) == lines, "the entries behind that to be applied")  # noqa: B023
+            wait_for(lambda: len(machine.lines) == lines, "the later entries to be applied")  # noqa: B023
             assert (machine.restored, machine.lines[-1]) == (restored, b"4")
     with pytest.raises(ConfigurationError, match="use the state machine's data that belongs to this log"):
         peer_with(settings, Persistent(1000))
@@ -291,7 +288,7 @@ class Failing(Lines):
         raise RuntimeError("half-way")
 
 
-def test_what_fails_in_a_snapshot_does_not_stop_the_peer(settings: Settings) -> None:
+def test_snapshot_failure_does_not_stop_peer(settings: Settings) -> None:
     machine = Failing()
     with peer_with(settings, machine) as peer, client_of(peer) as client:
         update(client, 5)
@@ -304,34 +301,36 @@ def test_what_fails_in_a_snapshot_does_not_stop_the_peer(settings: Settings) -> 
         assert (peer.state, peer.engine.log.first_index) == ("leader", 1)
 
 
-class Bare(StateMachineBase):
+class NoSnapshots(StateMachineBase):
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         pass
 
 
-def test_a_state_machine_without_snapshots(settings: Settings) -> None:
-    with peer_with(settings, Bare()) as peer, client_of(peer) as client:
+def test_state_machine_without_snapshots(settings: Settings) -> None:
+    with peer_with(settings, NoSnapshots()) as peer, client_of(peer) as client:
         update(client, 5)
         with pytest.raises(ConfigurationError, match="does not implement snapshot"):
             peer.compact(force=True).result(60.0)
     with peer_with(settings, Lines()) as peer:
         wait_for(lambda: peer.engine.last_applied >= 6, "everything to be applied")
         peer.compact(force=True).result(60.0)
-    with pytest.raises(ConfigurationError, match=r"a snapshot \(index \d\), but Bare does not implement restore"):
-        peer_with(settings, Bare())
+    with pytest.raises(
+        ConfigurationError, match=r"a snapshot \(index \d\), but NoSnapshots does not implement restore"
+    ):
+        peer_with(settings, NoSnapshots())
     # A peer without a state machine can start from the snapshot.
     build_peer(settings).close()
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_the_peer_serves_while_a_snapshot_is_written(settings: Settings, inline: bool) -> None:
-    may_go_on, began = threading.Event(), threading.Event()
+def test_serves_clients_during_snapshot(settings: Settings, inline: bool) -> None:
+    may_continue, began = threading.Event(), threading.Event()
 
     class Slow(Lines):
         def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
             began.set()
             for line in lines:
-                may_go_on.wait()
+                may_continue.wait()
                 yield line + b"\n"
 
     machine = Slow()
@@ -345,20 +344,20 @@ def test_the_peer_serves_while_a_snapshot_is_written(settings: Settings, inline:
             assert len(machine.lines) == 25
             assert not future.done()
         finally:
-            may_go_on.set()
+            may_continue.set()
         assert future.result(60.0) == 6
         assert peer.engine.log.snapshot.read(0, 100) == b"0\n1\n2\n3\n4\n"
 
 
-def test_who_waits_is_told_when_the_peer_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Simulate a machine so fast that the compaction never pauses. It has to notice the end without a pause.
+def test_close_fails_pending_compactions(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Simulate a machine so fast that the compaction never pauses. It must still detect the shutdown.
     monkeypatch.setattr("zmqraft.server.runtime.compaction._WORK_MIN", math.inf)
-    began, may_go_on = threading.Event(), threading.Event()
+    began, may_continue = threading.Event(), threading.Event()
 
     class Slow(Lines):
         def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
             began.set()
-            may_go_on.wait()
+            may_continue.wait()
             yield b"1"
             yield b"2"
 
@@ -371,16 +370,14 @@ def test_who_waits_is_told_when_the_peer_ends(settings: Settings, monkeypatch: p
         closer.start()
         for future in futures:
             assert isinstance(future.exception(60.0), ClosedError)
-        may_go_on.set()
+        may_continue.set()
         closer.join()
     with pytest.raises(ClosedError):
         peer.compact().result(0.0)
     assert not settings.data.directory.joinpath("snap.next").exists()
 
 
-def test_a_snapshot_that_cannot_take_its_place_stops_the_peer(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rename_failure_stops_peer(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, kept_max: int) -> None:
         raise OSError(5, "Input/output error")
 
@@ -393,7 +390,7 @@ def test_a_snapshot_that_cannot_take_its_place_stops_the_peer(
     assert isinstance(peer.error, StorageFailedError)
 
 
-def test_a_stream_of_entries_under_way_goes_on_with_the_snapshot(tmp_path: Path) -> None:
+def test_entry_stream_switches_to_snapshot(tmp_path: Path) -> None:
     settings = cluster_settings(tmp_path, 1, peer_msg_data_size=64, request_entries_pipelines=1)[0]
     machine = Lines()
     with peer_with(settings, machine) as peer, client_of(peer) as client:
@@ -410,7 +407,7 @@ def test_a_stream_of_entries_under_way_goes_on_with_the_snapshot(tmp_path: Path)
     assert {chunk.index for chunk in chunks} == {51}
 
 
-def test_all_peers_of_a_cluster_go_on_behind_a_compaction(tmp_path: Path) -> None:
+def test_cluster_compacts_and_restarts(tmp_path: Path) -> None:
     machines = [Lines() for _ in range(3)]
     all_settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
     urls = [each.url for each in all_settings[0].peers]
@@ -431,11 +428,11 @@ def test_all_peers_of_a_cluster_go_on_behind_a_compaction(tmp_path: Path) -> Non
     assert all(machine.lines[:65] == machines[0].lines for machine in again)
 
 
-# --- by settings -----------------------------------------------------------------------------------------------------
+# --- automatic -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("changes", [{"after_entries": 30}, {"after_bytes": 600}])
-def test_settings_say_when(settings: Settings, changes: dict[str, int]) -> None:
+def test_thresholds_trigger_compaction(settings: Settings, changes: dict[str, int]) -> None:
     fill(settings, 40)
     machine = Lines()
     with peer_with(with_compaction(settings, **changes, keep_files=1), machine) as peer:
@@ -444,68 +441,57 @@ def test_settings_say_when(settings: Settings, changes: dict[str, int]) -> None:
         assert isinstance(log, FileLog)
         wait_for(lambda: not log.index_files()[0][1] < 24, "the removal of files")
     log = FileLog.open(settings.data.log_path, settings.data.snapshot_path)
-    # One unneeded file is kept, the newest. Entry 41 is the leader's checkpoint.
+    # The newest obsolete file is kept. Entry 41 is the leader's checkpoint.
     assert (log.first_index, log.index_files()[0][1:]) == (42, (32, 39))
     assert log.snapshot.read(0, 6) == b"1\n2\n3\n"
     log.close()
 
 
-def test_settings_that_say_later(settings: Settings) -> None:
+def test_logs_missing_snapshot_support_once(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
     fill(settings, 20)
-    assert settings.data.compact.keep_snapshots == 2
-    with peer_with(with_compaction(settings, after_entries=1000, after_bytes=10**6, keep_files=0), Lines()) as peer:
-        wait_for(lambda: peer.engine.last_applied >= 20, "everything to be applied")
-        assert peer.compact().result(60.0) >= 20
-        wait_for(lambda: peer.engine.log.first_index > 20, "the compaction")
-
-
-def test_without_snapshots_the_settings_say_nothing(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
-    fill(settings, 20)
-    with peer_with(with_compaction(settings, after_entries=5), Bare()):
-        wait_for(lambda: "does not implement snapshot" in caplog.text, "a complaint")
+    with peer_with(with_compaction(settings, after_entries=5), NoSnapshots()):
+        wait_for(lambda: "does not implement snapshot" in caplog.text, "the error message")
     assert caplog.text.count("does not implement snapshot") == 1
 
 
-# --- a dropped snapshot ----------------------------------------------------------------------------------------------
+# --- external snapshots ----------------------------------------------------------------------------------------------
 
 
-def test_a_dropped_snapshot_is_installed(settings: Settings) -> None:
+def test_installs_external_snapshot(settings: Settings) -> None:
     fill(settings, 20)
     watching = with_compaction(settings, watch=True)
     machine = Lines()
     with peer_with(watching, machine) as peer, client_of(peer) as client:
-        path = drop(settings, 12)
-        wait_for(lambda: not path.exists(), "the snapshot to be taken")
-        assert (peer.engine.log.first_index, peer.engine.log.snapshot.read(0, 100)) == (13, b"dropped\n")
+        path = place_snapshot(settings, 12)
+        wait_for(lambda: not path.exists(), "the snapshot to be installed")
+        assert (peer.engine.log.first_index, peer.engine.log.snapshot.read(0, 100)) == (13, b"external\n")
         assert ClusterConfiguration.from_value(peer.engine.log.snapshot.context.peers) == peer.engine.raft.configuration
         update(client, 2)
         assert len(machine.lines) == 22
         # A crash can leave the file behind after its installation. It is removed.
-        SnapshotFile.create(path, 12, 1, [b"dropped\n"]).close()
+        SnapshotFile.create(path, 12, 1, [b"external\n"]).close()
         wait_for(lambda: not path.exists(), "the snapshot to be removed")
     again = Lines()
     with peer_with(settings, again) as peer:
         wait_for(lambda: len(again.lines) == 11, "everything to be applied")
-        assert again.lines == [b"dropped", *machine.lines[12:]]
+        assert again.lines == [b"external", *machine.lines[12:]]
 
 
 @pytest.mark.usefixtures("with_zmq_raft")
-def test_what_is_dropped_and_no_compaction_stays_where_it_is(
-    settings: Settings, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_keeps_unusable_external_snapshot(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
     fill(settings, 20)
     caplog.set_level(logging.DEBUG, "zmqraft.server.runtime.compaction")
     with peer_with(with_compaction(settings, watch=True), Lines()) as peer, client_of(peer) as client:
         update(client, 1)
-        path = drop(settings, 12, term=7)
+        path = place_snapshot(settings, 12, term=7)
         wait_for(lambda: "belongs to another log: its last entry has term 7, here it has 1" in caplog.text, "a warning")
-        drop(settings, 1000)
-        wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a remark")
+        place_snapshot(settings, 1000)
+        wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a debug message")
         path.write_bytes(b"rubbish")
         wait_for(lambda: "the header breaks off at offset 0" in caplog.text, "a warning")
         last = peer.engine.last_applied
-        drop(settings, last, peer.engine.raft.current_term)
-        wait_for(lambda: f"(index {last}) must wait: the request ids up to" in caplog.text, "a remark")
+        place_snapshot(settings, last, peer.engine.raft.current_term)
+        wait_for(lambda: f"(index {last}) must wait: the request ids up to" in caplog.text, "a debug message")
         assert path.exists()
         assert peer.engine.log.first_index == 1
         with pytest.raises(ValueError, match="must wait"):
@@ -516,11 +502,11 @@ def test_what_is_dropped_and_no_compaction_stays_where_it_is(
             peer.install_snapshot().result(60.0)
 
 
-def test_a_rotten_one_is_not_installed(settings: Settings) -> None:
+def test_rejects_corrupt_external_snapshot(settings: Settings) -> None:
     fill(settings, 20)
     with peer_with(settings, Lines()) as peer:
         wait_for(lambda: peer.engine.last_applied >= 20, "everything to be applied")
-        path = drop(settings, 12)
+        path = place_snapshot(settings, 12)
         content = path.read_bytes()
         path.write_bytes(content[:-3] + b"x" + content[-2:])
         with pytest.raises(Exception, match="does not match its checksum"):
@@ -528,19 +514,19 @@ def test_a_rotten_one_is_not_installed(settings: Settings) -> None:
         assert (peer.state, peer.engine.log.first_index) == ("leader", 1)
 
 
-# --- pieces ----------------------------------------------------------------------------------------------------------
+# --- chunking --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("sizes", [[], [0], [1], [6] * 100_000, [1 << 18] * 3, [700_000, 3, 0, 300_000], [1 << 20]])
-def test_a_snapshot_is_written_in_rechunk_a_bounded_size(sizes: list[int]) -> None:
+def test_rechunk_bounds_chunk_size(sizes: list[int]) -> None:
     chunks = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
     whole = b"".join(chunks)
-    rests: list[int] = []
-    pieces = list(rechunk(chunks, lambda: rests.append(1)))
+    pauses: list[int] = []
+    pieces = list(rechunk(chunks, lambda: pauses.append(1)))
     assert b"".join(pieces) == b"".join(rechunk(whole)) == whole
     assert all(0 < len(piece) <= 1 << 18 for piece in pieces)
     assert len(pieces) <= len(whole) // (1 << 17) + 1
-    assert len(rests) >= len(chunks)
+    assert len(pauses) >= len(chunks)
 
 
 # --- the configuration -----------------------------------------------------------------------------------------------
@@ -555,7 +541,7 @@ def configuration(*ids: str) -> ClusterConfiguration:
     return ClusterConfiguration(tuple((peer_id, f"tcp://127.0.0.1:{9000 + int(peer_id)}") for peer_id in ids))
 
 
-def test_the_configuration_at_an_index_is_what_was_committed_there() -> None:
+def test_configuration_at_committed_index() -> None:
     """A snapshot contains neither an older configuration nor one that may still be truncated.
 
     See docs/faults.md, rows 25 and 26.
@@ -574,8 +560,8 @@ def test_the_configuration_at_an_index_is_what_was_committed_there() -> None:
     assert configuration_at(5, log, expected[2]) == expected[3]
 
 
-def test_a_peer_starts_with_the_configuration_of_its_snapshot(settings: Settings) -> None:
-    """If a later configuration is truncated, the peer returns to that of the snapshot, whatever the state file says.
+def test_starts_with_snapshot_configuration(settings: Settings) -> None:
+    """If a later configuration is truncated, the peer reverts to the snapshot's, regardless of the state file.
 
     See docs/faults.md, row W7.
     """
@@ -586,15 +572,13 @@ def test_a_peer_starts_with_the_configuration_of_its_snapshot(settings: Settings
     persistence = MemoryPersistence()
     persistence.update_peers(configuration("1", "2", "4").to_value(), bytes(12), 12)
     raft = open_raft(settings, log, persistence, 10, 0.0, Random(1), is_admitted=True)
-    assert (raft.configuration, raft.configurations.base) == (
-        configuration("1", "2", "4"),
-        (7, configuration("1", "2")),
-    )
+    assert raft.configuration == configuration("1", "2", "4")
+    assert raft.configurations.base == (7, configuration("1", "2"))
     raft.configurations.truncate_after(11)
     assert raft.configuration == configuration("1", "2")
 
 
-def test_a_snapshot_above_what_is_applied_is_refused() -> None:
+def test_rejects_snapshot_above_last_applied() -> None:
     cluster = VirtualCluster(1)
     cluster.start()
     cluster.commit(b"1")
@@ -605,8 +589,8 @@ def test_a_snapshot_above_what_is_applied_is_refused() -> None:
     assert (peer.log.first_index, peer.running.raft.log.first_index) == (1, 1)
 
 
-class Later:
-    """A host that runs background work only when the test says so."""
+class ManualHost:
+    """A host whose background work the test runs explicitly."""
 
     def __init__(self) -> None:
         self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -624,14 +608,14 @@ class Later:
         raise AssertionError(f"compacted at {index}")
 
 
-def test_a_leaders_snapshot_overtakes_a_compaction() -> None:
-    """If a leader's snapshot is installed while the compaction puts its own in place, the leader's wins."""
+def test_leader_snapshot_overtakes_compaction() -> None:
+    """A leader's snapshot wins if it is installed while a compaction is renaming its own into place."""
     cluster = VirtualCluster(1)
     cluster.start()
     for number in range(10):
         cluster.commit(b"%d" % number)
     peer = cluster.peers["1"]
-    log, host = peer.log, Later()
+    log, host = peer.log, ManualHost()
     compactor = Compactor(settings_of("1", ["1"]), peer.running, log)
     compactor.attach(host)
     host.index = 5

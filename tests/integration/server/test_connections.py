@@ -32,7 +32,7 @@ def is_closed(connection):
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"), [(256, 1000, 1000), (256, 10_000, 8192), (9000, 10_000, 9000), (256, 256, 256)]
 )
-def test_the_limit_of_descriptors_is_raised(tmp_path: Path, soft: int, hard: int, raised: int) -> None:
+def test_raises_descriptor_limit(tmp_path: Path, soft: int, hard: int, raised: int) -> None:
     done = run_python(
         f"{_PRELUDE}resource.setrlimit(resource.RLIMIT_NOFILE, ({soft}, {hard}))\n"
         "limits.raise_descriptor_limit()\nprint(resource.getrlimit(resource.RLIMIT_NOFILE))",
@@ -41,7 +41,7 @@ def test_the_limit_of_descriptors_is_raised(tmp_path: Path, soft: int, hard: int
     assert done.stdout.strip() == f"({raised}, {hard})", done.stderr
 
 
-def test_only_accepted_connections_are_cut(tmp_path: Path) -> None:
+def test_evicts_only_accepted_connections(tmp_path: Path) -> None:
     """The connections that have been idle longest are evicted first."""
     done = run_python(
         f"""{_PRELUDE}
@@ -83,7 +83,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, socket.crea
     assert done.stdout == "Too many open files\nb'untouched'\n", done.stderr
 
 
-def test_a_descriptor_that_is_used_again_is_left_alone(tmp_path: Path) -> None:
+def test_spares_reused_descriptor(tmp_path: Path) -> None:
     """libzmq closes a descriptor as soon as the connection ends, and the application may reuse the number at once."""
     done = run_python(
         f"""{_PRELUDE}
@@ -115,7 +115,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     assert done.stdout == "b'untouched'\n", done.stderr
 
 
-def test_the_first_look_at_the_memory_cuts_nobody(tmp_path: Path) -> None:
+def test_first_memory_check_evicts_nothing(tmp_path: Path) -> None:
     """Clients may have sent large messages between the bind and the first check."""
     done = run_python(
         f"""{_PRELUDE}
@@ -135,7 +135,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     assert done.stdout == "Counter()\n", done.stderr
 
 
-def test_strangers_are_cut(tmp_path: Path) -> None:
+def test_evicts_unauthenticated_connections(tmp_path: Path) -> None:
     """Eviction starts only under overload, and spares idle authenticated clients."""
     done = run_python(
         f"""{_PRELUDE}
@@ -174,7 +174,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     ], done.stderr
 
 
-def test_a_message_that_never_ends_is_cut(tmp_path: Path) -> None:
+def test_evicts_endless_message(tmp_path: Path) -> None:
     """Clients that complete their messages are not limited, nor are those of a busy peer in the same process."""
     done = run_python(
         f"""{_PRELUDE}
@@ -207,7 +207,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     assert done.stdout == "False False True Counter({'oversized message': 1})\n", done.stderr
 
 
-def test_what_the_program_itself_has_opened_does_not_count(tmp_path: Path) -> None:
+def test_ignores_application_descriptors(tmp_path: Path) -> None:
     """A web server may exceed the peer's connection limit, which must not cause the peer to evict its own clients."""
     done = run_python(
         f"""{_PRELUDE}
@@ -237,7 +237,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
-def test_sockets_of_the_application_are_left_alone(tmp_path: Path) -> None:
+def test_spares_application_sockets(tmp_path: Path) -> None:
     """Even on the peer's port number, they are not made non-blocking, disconnected, or closed in a child process."""
     done = run_python(
         f"""{_PRELUDE}

@@ -1,7 +1,8 @@
-"""Real peers answer every recorded conversation in compat/conversations.json as zmq-raft did.
+"""Real peers respond to every request recorded in compat/conversations.json as zmq-raft did.
 
-The tests compare which frames answer and what they mean. Ids, terms and ports vary, and indexes are one higher than in
-the recording, because our leader starts its term with a CHECKPOINT. It may also leave out the early "accepted".
+The tests compare the frames of the responses and their meaning. Ids, terms and ports vary, and indexes are one higher
+than in the recording, because a zmqraft leader starts its term with a CHECKPOINT. It may also omit the early
+"accepted".
 """
 
 from __future__ import annotations
@@ -42,18 +43,18 @@ UPDATES_BETWEEN = {
 }
 #: The url of the single peer in the recording.
 RECORDED_URL = "tcp://127.0.0.1:9041"
-_marks = itertools.count(0x7F000000)
+_sentinel_ids = itertools.count(0x7F000000)
 
 
 @functools.cache
 def started_at() -> int:
-    """Return the time to which all request ids are moved. It never changes, so a repeated id stays the same."""
+    """Return the time to which all request ids are shifted. It is constant, so that retried ids still match."""
     return int(time.time())
 
 
-def mark() -> list[bytes]:
-    """Return a request that is always answered. Its reply marks the end of earlier replies."""
-    return [encode_uint(next(_marks)), b"^", SECRET]
+def sentinel() -> list[bytes]:
+    """Return a sentinel request that always gets a reply, which marks the end of earlier replies."""
+    return [encode_uint(next(_sentinel_ids)), b"^", SECRET]
 
 
 def frames_of(case: dict[str, Any]) -> list[bytes]:
@@ -70,7 +71,7 @@ def recorded(case: dict[str, Any]) -> list[list[bytes]]:
 
 
 class Conversation:
-    """A server, and a client that talks to it in the order of the recording."""
+    """A server, and a client that replays the recording against it."""
 
     def __init__(self, peer: ZmqRaft, client: RawClient) -> None:
         self.peer = peer
@@ -79,7 +80,7 @@ class Conversation:
         self.unacknowledged: list[int] = []
 
     def update(self, data: bytes) -> None:
-        request_id = int(time.time()).to_bytes(4, "big") + bytes(4) + next(_marks).to_bytes(4, "big")
+        request_id = int(time.time()).to_bytes(4, "big") + bytes(4) + next(_sentinel_ids).to_bytes(4, "big")
         self.client.send(request_id, b"=", SECRET, data)
         while True:
             reply = self.client.receive()
@@ -87,13 +88,13 @@ class Conversation:
             if len(reply) == 3:
                 return
 
-    def hold(self, case: dict[str, Any]) -> list[list[bytes]]:
+    def exchange(self, case: dict[str, Any]) -> list[list[bytes]]:
         """Send the frames of a case. Return as many replies as in the recording, and any others that arrive at once."""
         frames = frames_of(case)
         final = [reply for reply in recorded(case) if not is_early_accept(frames, reply)]
         if frames[1:2] != [b"="] or not final:
-            return self.client.replies(frames, mark())
-        # An update is answered only when it is committed, so later requests are answered first.
+            return self.client.replies(frames, sentinel())
+        # An update is acknowledged only after its commit, so the sentinel's reply would overtake it.
         self.client.send(*frames)
         replies = []
         while len(replies) < len(final):
@@ -108,7 +109,7 @@ def is_early_accept(frames: list[bytes], reply: list[bytes]) -> bool:
 
 
 def test_single_peer(tmp_path: Path) -> None:
-    """Each request of the recording finds the log as the earlier ones have left it."""
+    """The cases run in order, because each depends on the log that the earlier ones leave."""
     with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as client:
         wait_for(lambda: peer.engine.last_applied == 1, "the CHECKPOINT of its term")
         conversation = Conversation(peer, client)
@@ -121,13 +122,13 @@ def test_single_peer(tmp_path: Path) -> None:
 
 def check_same_shape(conversation: Conversation, case: dict[str, Any]) -> None:
     """Check that there are as many replies as in the recording, with as many frames, and with the id of the request."""
-    replies = conversation.hold(case)
+    replies = conversation.exchange(case)
     assert [len(reply) for reply in replies] == [len(reply) for reply in recorded(case)]
     assert all(reply[0] == frames_of(case)[0] for reply in replies)
 
 
 def check_config(conversation: Conversation, case: dict[str, Any]) -> None:
-    replies, (expected,) = conversation.hold(case), recorded(case)
+    replies, (expected,) = conversation.exchange(case), recorded(case)
     decode = Protocols.REQUEST_CONFIG.decode_response
     is_leader, leader_id, peers = decode(expected[1:])
     urls = [[each.id, each.url] for each in conversation.peer.settings.peers]
@@ -143,12 +144,12 @@ def own_leader(conversation: Conversation, recorded_leader: str) -> str:
 
 
 def check_log_info(conversation: Conversation, case: dict[str, Any]) -> None:
-    replies, (expected,) = conversation.hold(case), recorded(case)
+    replies, (expected,) = conversation.exchange(case), recorded(case)
     decode = Protocols.REQUEST_LOG_INFO.decode_response
     is_leader, _, term, first_index, applied, commit, last, size, _ = decode(expected[1:])
     (reply,) = replies
     own = decode(reply[1:])
-    # Our log has one more entry, the CHECKPOINT. Our prune index also counts entries without a request id.
+    # A zmqraft log has an extra CHECKPOINT, and its prune index also counts entries without a request id.
     shift = 1 if conversation.peer.settings.peers[1:] == () else own[6] - last
     assert own[:8] == (
         is_leader, conversation.peer.leader_id, term, first_index, applied + shift, commit + shift, last + shift, size
@@ -159,7 +160,7 @@ def check_log_info(conversation: Conversation, case: dict[str, Any]) -> None:
 def check_update(conversation: Conversation, case: dict[str, Any]) -> None:
     frames = frames_of(case)
     expected = [reply for reply in recorded(case) if not is_early_accept(frames, reply)]
-    replies = conversation.hold(case)
+    replies = conversation.exchange(case)
     assert [reply[0] for reply in replies] == [frames[0]] * len(expected)
     decode = Protocols.REQUEST_UPDATE.decode_response
     for reply, other in zip(replies, expected, strict=True):
@@ -178,7 +179,7 @@ def check_entries(conversation: Conversation, case: dict[str, Any]) -> None:
         frames[3] = encode_uint(previous + 1)
     if case["case"].endswith(("acknowledge the first reply", ", stop")):
         frames[3] = encode_uint(conversation.unacknowledged.pop(0))
-    replies = conversation.client.replies(frames, mark())
+    replies = conversation.client.replies(frames, sentinel())
     expected = recorded(case)
     decode = Protocols.REQUEST_ENTRIES.decode_response
     assert len(replies) == len(expected)
@@ -204,7 +205,7 @@ def check_entries(conversation: Conversation, case: dict[str, Any]) -> None:
 
 
 def check_broadcast_url(conversation: Conversation, case: dict[str, Any]) -> None:
-    # The state machine answers this message, in a later turn.
+    # The state machine responds in a later iteration.
     conversation.client.send(*frames_of(case))
     reply = conversation.client.receive()
     assert len(reply) == len(recorded(case)[0])
@@ -212,13 +213,13 @@ def check_broadcast_url(conversation: Conversation, case: dict[str, Any]) -> Non
 
 
 def check_config_update(conversation: Conversation, case: dict[str, Any]) -> None:
-    """Check the status and, for a refusal, the name of the error and the start of its text."""
+    """Check the status and, for a rejection, the error name and the start of the message."""
     frames = frames_of(case)
     value = decode_json(frames[3])
     if isinstance(value, list):
         urls = {RECORDED_URL: conversation.peer.url}
         frames[3] = encode_json([[peer_id, urls.get(url, url)] for peer_id, url in value])
-    (reply,), (expected,) = conversation.client.replies(frames, mark()), recorded(case)
+    (reply,), (expected,) = conversation.client.replies(frames, sentinel()), recorded(case)
     assert (reply[0], reply[1], len(reply)) == (frames[0], expected[1], len(expected))
     if isinstance(decode_json(expected[2]) if len(expected) > 2 else None, dict):
         error, other = decode_json(reply[2]), decode_json(expected[2])
@@ -245,16 +246,16 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
 
 @pytest.mark.parametrize("case", THREE, ids=[f"{case['server']}, {case['case']}" for case in THREE])
 def test_three_peers(three: list[ZmqRaft], case: dict[str, Any]) -> None:
-    wants_leader = case["server"].endswith("leader")
+    targets_leader = case["server"].endswith("leader")
     wait_for(lambda: all(peer.leader_id == three[0].leader_id for peer in three), "one leader for all")
-    peer = next(peer for peer in three if (peer.state == "leader") == wants_leader)
+    peer = next(peer for peer in three if (peer.state == "leader") == targets_leader)
     with RawClient(peer.url) as client:
         conversation = Conversation(peer, client)
         name = case["case"].partition(",")[0]
         if name.startswith(("AppendEntries", "RequestVote")):
             check_peer_message(conversation, case)
-        elif name == "RequestUpdate" and wants_leader:
-            ok, index, _ = Protocols.REQUEST_UPDATE.decode_response(conversation.hold(case)[0][1:])
+        elif name == "RequestUpdate" and targets_leader:
+            ok, index, _ = Protocols.REQUEST_UPDATE.decode_response(conversation.exchange(case)[0][1:])
             assert ok
             assert isinstance(index, int)
         else:
@@ -265,7 +266,7 @@ def check_peer_message(conversation: Conversation, case: dict[str, Any]) -> None
     """The recorded message comes from peer 2, the leader. Send it from the leader of this cluster."""
     frames = frames_of(case)
     frames[3] = str(conversation.peer.leader_id).encode()
-    replies = conversation.client.replies(frames, mark())
+    replies = conversation.client.replies(frames, sentinel())
     expected = recorded(case)
     assert [len(reply) for reply in replies] == [len(reply) for reply in expected]
     for reply, other in zip(replies, expected, strict=True):
@@ -273,22 +274,19 @@ def check_peer_message(conversation: Conversation, case: dict[str, Any]) -> None
         assert int.from_bytes(reply[1], "little") == conversation.peer.engine.raft.current_term
 
 
-def test_a_follower_refuses_a_config_update(three: list[ZmqRaft]) -> None:
+def test_follower_rejects_config_update(three: list[ZmqRaft]) -> None:
     case = next(case for case in THREE if case["case"] == "ConfigUpdate")
     peer = next(peer for peer in three if peer.state == "follower")
     with RawClient(peer.url) as client:
-        replies = client.replies(frames_of(case), mark())
+        replies = client.replies(frames_of(case), sentinel())
     (reply,) = replies
     (expected,) = recorded(case)
     assert (reply[1], len(reply)) == (expected[1], len(expected))
     assert decode_json(reply[2]) == peer.leader_id
 
 
-def test_broadcast_seen_by_a_subscriber(three: list[ZmqRaft]) -> None:
-    """A subscriber gets entries when they are applied, and heartbeats.
-
-    All have the secret, the term and the last applied index.
-    """
+def test_broadcast_matches_recording(three: list[ZmqRaft]) -> None:
+    """Broadcasts of applied entries and heartbeats all carry the secret, the term and the last applied index."""
     leader = next(peer for peer in three if peer.state == "leader")
     with RawClient(leader.url) as client:
         subscriber = client.context.socket(zmq.SUB)

@@ -1,4 +1,4 @@
-"""A server keeps working, with bounded memory, whatever messages it gets."""
+"""A server keeps working, with bounded memory, regardless of the messages that it receives."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.builder import build_peer
 
 COUNT = 3000
-#: How much memory 3,000 more messages may leave behind. That is a third of what they contain, but more than noise.
+#: Allowed memory growth per 3,000 messages: a third of their total size, and well above noise.
 GROWTH_MAX_KIB = 8 * 1024
-#: So few that the server does not close the connection.
+#: Below the threshold at which the server disconnects a client.
 MESSAGES_PER_CONNECTION = 15
 REPLY_SIZE_MAX = 65536
 HUGE_FRAME_SIZE = 100 * 1024 * 1024
@@ -34,7 +34,7 @@ HUGE_FRAME_SIZE = 100 * 1024 * 1024
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_an_engine_takes_anything(seed: int, role: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_engine_survives_hostile_requests(seed: int, role: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     cluster = VirtualCluster(3, seed)
     cluster.start()
@@ -56,20 +56,20 @@ def test_an_engine_takes_anything(seed: int, role: str, caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_replies_of_a_peer_can_be_anything(seed: int) -> None:
-    """One of three peers answers requests with nonsense. The others keep working, and all three do afterwards."""
+def test_cluster_survives_hostile_replies(seed: int) -> None:
+    """One of three peers sends garbage responses. The others keep working, and all three recover afterwards."""
     cluster = VirtualCluster(3, seed)
     cluster.start()
     cluster.leader()
     random = Random(seed)
 
-    def lie(source: str, frames: list[bytes]) -> list[bytes]:
-        # A false term causes an election, and a leader gets no requests.
+    def garble(source: str, frames: list[bytes]) -> list[bytes]:
+        # Garble only a follower's replies: a leader receives no requests, and a bogus term may change the leader.
         if source != next(peer.id for peer in cluster.peers.values() if peer.role != "leader"):
             return frames
         return [frames[0], *(hostile_frame(random) for _ in range(random.choice((0, 1, 2, 2, 3, 4, 20))))]
 
-    cluster.change_reply = lie
+    cluster.change_reply = garble
     for number in range(200):
         if cluster.leaders:
             cluster.update(cluster.leaders[0].id, b"%d" % number)
@@ -80,7 +80,7 @@ def test_replies_of_a_peer_can_be_anything(seed: int) -> None:
     assert sum(peer.running.dropped["malformed reply"] for peer in cluster.peers.values()) > 50
 
 
-def test_a_process_takes_anything_and_does_not_grow(tmp_path: Path) -> None:
+def test_hostile_requests_do_not_leak_memory(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"tcp://127.0.0.1:{port}"
     config = write_config(tmp_path, [["1", url]], secret=SECRET.decode())
@@ -107,7 +107,7 @@ def test_a_process_takes_anything_and_does_not_grow(tmp_path: Path) -> None:
         assert client.request_update(new_request_id(), b"after") > 2
 
 
-def test_a_frame_above_the_limit_is_refused(tmp_path: Path) -> None:
+def test_rejects_oversized_frame(tmp_path: Path) -> None:
     """The server drops the connection without allocating memory for the frame of 100 MB."""
     (port,) = free_ports(1)
     url = f"tcp://127.0.0.1:{port}"
@@ -135,11 +135,8 @@ def test_a_frame_above_the_limit_is_refused(tmp_path: Path) -> None:
         assert client.request_update(new_request_id(), b"after") == 3
 
 
-def test_a_subscription_above_the_limit_is_refused(tmp_path: Path) -> None:
-    """A subscription uses about a hundred times its size in the publisher's memory.
-
-    No valid one is longer than the secret.
-    """
+def test_rejects_oversized_subscription(tmp_path: Path) -> None:
+    """A subscription costs about a hundred times its size in memory, and no valid one is longer than the secret."""
     port, pub_port = free_ports(2)
     url = f"tcp://127.0.0.1:{port}"
     peers = [{"id": "1", "url": url, "pub": f"tcp://127.0.0.1:{pub_port}"}]
@@ -162,7 +159,7 @@ def test_a_subscription_above_the_limit_is_refused(tmp_path: Path) -> None:
         assert subscriber.get(WAIT_TIMEOUT_S).index == 2
 
 
-def test_a_message_above_the_limit_ends_the_connection(tmp_path: Path) -> None:
+def test_oversized_message_closes_connection(tmp_path: Path) -> None:
     """libzmq limits only single frames, so the peer has to limit whole messages."""
     with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as raw:
         with RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as hostile:
@@ -171,36 +168,36 @@ def test_a_message_above_the_limit_ends_the_connection(tmp_path: Path) -> None:
             )
             assert hostile.socket.recv(1) == b""
         assert raw.replies([b"\1", b"^", SECRET], [b"\2", b"^", SECRET])
-        # The peer may cut the connection before it has the whole message, and drop the message afterwards.
+        # The peer may reset the connection before the whole message has arrived, and drop the message afterwards.
         assert set(peer.engine.dropped) == {"oversized message"}
 
 
-def test_a_client_that_sends_only_nonsense_is_cut(tmp_path: Path) -> None:
-    nonsense = b"\1\1\1" + b"\1\1=" + bytes([1, len(SECRET)]) + SECRET + b"\0\0"
+def test_disconnects_malformed_message_flood(tmp_path: Path) -> None:
+    garbage = b"\1\1\1" + b"\1\1=" + bytes([1, len(SECRET)]) + SECRET + b"\0\0"
     with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as raw:
         assert raw.replies([b"\1", b"^", SECRET], [b"\2", b"^", SECRET])
         with RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as hostile:
 
-            def is_cut() -> bool:
+            def is_disconnected() -> bool:
                 try:
-                    hostile.socket.sendall(nonsense * 100)
+                    hostile.socket.sendall(garbage * 100)
                 except ConnectionError:
                     return True
                 return False
 
-            wait_for(is_cut, "the end of the connection")
+            wait_for(is_disconnected, "the end of the connection")
         assert peer.engine.dropped["malformed message"] >= 16
         assert raw.replies([b"\3", b"^", SECRET], [b"\4", b"^", SECRET])
 
 
 class HostilePeer(threading.Thread):
-    """A ROUTER in place of a peer that answers each request with a lot of nonsense."""
+    """A ROUTER that impersonates a peer, and floods each request with garbage responses."""
 
     def __init__(self, url: str) -> None:
         super().__init__(name="hostile peer")
         self._url = url
         self.ended = threading.Event()
-        self.answered = 0
+        self.response_count = 0
 
     def run(self) -> None:
         random = Random(1)
@@ -217,10 +214,10 @@ class HostilePeer(threading.Thread):
                         hostile_frame(random)[:REPLY_SIZE_MAX] for _ in range(random.choice((0, 1, 2, 2, 3, 1000)))
                     ]
                     router.send_multipart([identity, random.choice((message_id, b"\1", b"\xff" * 4, b"")), *reply])
-                    self.answered += 1
+                    self.response_count += 1
 
 
-def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
+def test_cluster_survives_hostile_peer(tmp_path: Path) -> None:
     ports = free_ports(3)
     peers = [[str(number), f"tcp://127.0.0.1:{port}"] for number, port in enumerate(ports, 1)]
     config = write_config(tmp_path, peers, secret=SECRET.decode())
@@ -233,15 +230,15 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
             processes = [stack.enter_context(running_peer(config, each, "--log-level=error")) for each in "12"]
             client = stack.enter_context(ZmqRaftClient([url for _, url in peers[:2]], secret=SECRET))
 
-            def attacked(count: int) -> list[int]:
-                """Return the memory of the peers after ``count`` more answers, with updates in between."""
-                until = hostile.answered + count
-                while hostile.answered < until:
+            def measure_under_attack(count: int) -> list[int]:
+                """Return the memory of the peers after ``count`` more responses, with concurrent updates."""
+                until = hostile.response_count + count
+                while hostile.response_count < until:
                     client.request_update(None, b"meanwhile", timeout=WAIT_TIMEOUT_S)
                 return [resident_kib(process.pid) for process in processes]
 
-            attacked(COUNT // 4)
-            before, after = attacked(COUNT // 4), attacked(COUNT // 4)
+            measure_under_attack(COUNT // 4)
+            before, after = measure_under_attack(COUNT // 4), measure_under_attack(COUNT // 4)
             assert [after[each] - before[each] < GROWTH_MAX_KIB for each in (0, 1)] == [True, True]
             assert [process.poll() for process in processes] == [None, None]
     finally:
@@ -249,10 +246,10 @@ def test_a_hostile_peer_stops_nobody(tmp_path: Path) -> None:
         hostile.join()
 
 
-def test_a_link_comes_back_after_a_frame_above_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """libzmq drops the connection and never opens it again, so the peer has to."""
+def test_link_reconnects_after_oversized_frame(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """libzmq drops the connection and never reconnects, so the peer must do that itself."""
     # Until it is admitted, the peer is a learner, whose limit is much higher.
-    monkeypatch.setattr("zmqraft.server.transport.rpc_socket._READING_SIZE_MAX", REPLY_SIZE_MAX)
+    monkeypatch.setattr("zmqraft.server.transport.rpc_socket._LEARNER_REPLY_SIZE_MAX", REPLY_SIZE_MAX)
     settings = cluster_settings(tmp_path, 2)[0]
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other, build_peer(settings):
         other.linger = 0

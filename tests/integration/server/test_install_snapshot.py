@@ -1,4 +1,4 @@
-"""A running peer installs a snapshot. The test plays its leader over a raw socket."""
+"""InstallSnapshot on a running peer. The test acts as the leader, over a raw socket."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from zmqraft.errors import PeerFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.builder import build_peer
-from zmqraft.storage import SnapshotFile
 
 
 class Recorder(StateMachineBase):
-    """Records its calls, and applies entries only when the test lets it."""
+    """Records its calls, and blocks in `apply_entries` until the test releases it."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, int]] = []
@@ -37,13 +36,13 @@ class Recorder(StateMachineBase):
 
 
 class Leader:
-    """Plays peer 2, the leader."""
+    """Acts as peer 2, the leader."""
 
     def __init__(self, client: RawClient) -> None:
         self._client = client
         self._id = 0
 
-    def _ask(self, *frames: bytes) -> list[bytes]:
+    def _request(self, *frames: bytes) -> list[bytes]:
         self._id += 1
         self._client.send(encode_uint(self._id), *frames)
         message_id, *reply = self._client.receive()
@@ -56,14 +55,14 @@ class Leader:
         ]
         head = Protocols.APPEND_ENTRIES.encode_request(b"+", SECRET, "2", 1, prev_index, prev_term, commit_index)
         frames = EntryBatch.from_entries(entries).frames() if entries else []
-        return Protocols.APPEND_ENTRIES.decode_response(self._ask(*head, *frames))
+        return Protocols.APPEND_ENTRIES.decode_response(self._request(*head, *frames))
 
     def install(self, index: int, data: bytes, size: int) -> list[tuple[object, ...]]:
         replies = []
         for start in range(0, len(data), size):
             chunk = data[start : start + size]
             request = Protocols.INSTALL_SNAPSHOT.encode_request(b"$", SECRET, "2", 1, index, 1, start, len(data), chunk)
-            replies.append(Protocols.INSTALL_SNAPSHOT.decode_response(self._ask(*request)))
+            replies.append(Protocols.INSTALL_SNAPSHOT.decode_response(self._request(*request)))
         return replies
 
 
@@ -73,14 +72,16 @@ def settings(tmp_path: Path) -> Settings:
     return dataclasses.replace(settings, broadcast=dataclasses.replace(settings.broadcast, url=None))
 
 
-def test_a_snapshot_that_comes_while_entries_are_being_applied(settings: Settings) -> None:
+def test_snapshot_arrives_during_apply(settings: Settings) -> None:
     """The peer applies those entries, restores the snapshot, and then applies the entries after it.
 
     See docs/faults.md, row 22.
     """
     machine = Recorder()
     data = b"the state" * 100_000
+    events: list[int] = []
     with build_peer(settings, state_machine=lambda _: machine) as peer, RawClient(settings.url) as client:
+        peer.on("snapshot", events.append)
         leader = Leader(client)
         assert leader.append(0, 0, 10, 10) == (1, True, None, None)
         assert machine.began.wait(60.0)
@@ -90,41 +91,24 @@ def test_a_snapshot_that_comes_while_entries_are_being_applied(settings: Setting
         machine.may_apply.set()
         wait_for(lambda: peer.engine.last_applied == 105, "all entries")
     assert machine.calls == [("apply", 10), ("restore", 100), ("apply", 105)]
-    assert machine.data == data
-    # The same state is there after a restart.
+    assert (machine.data, events) == (data, [100])
+    # The state survives a restart.
     again = Recorder()
     again.may_apply.set()
     with build_peer(settings, state_machine=lambda _: again) as peer:
         assert again.calls == [("restore", 100)]
         assert (peer.engine.raft.log.first_index, peer.engine.raft.log.last_index) == (101, 105)
-    snapshot, (index, term, size) = SnapshotFile.open(settings.data.snapshot_path), (100, 1, len(data))
-    assert (snapshot.index, snapshot.term, snapshot.size) == (index, term, size)
-    snapshot.close()
+        snapshot = peer.engine.log.snapshot
+        assert (snapshot.index, snapshot.term, snapshot.size) == (100, 1, len(data))
 
 
-def test_a_machine_that_cannot_become_the_snapshot_stops_its_peer(settings: Settings) -> None:
-    class Stubborn(Recorder):
+def test_restore_failure_stops_peer(settings: Settings) -> None:
+    class FailingRestore(Recorder):
         def restore(self, snapshot: SnapshotBase) -> None:
-            raise ValueError("not with me")
+            raise ValueError("unsupported format")
 
-    with build_peer(settings, state_machine=lambda _: Stubborn()) as peer, RawClient(settings.url) as client:
+    with build_peer(settings, state_machine=lambda _: FailingRestore()) as peer, RawClient(settings.url) as client:
         Leader(client).install(100, b"state", 5)
         assert peer.wait_closed(60.0)
     assert isinstance(peer.error, PeerFailedError)
-    assert "not with me" in str(peer.error)
-
-
-def test_the_snapshot_is_told_to_who_listens(settings: Settings) -> None:
-    machine = Recorder()
-    machine.may_apply.set()
-    seen: list[object] = []
-    peer = build_peer(settings, state_machine=lambda _: machine)
-    peer.on("snapshot", lambda index: seen.append(index))
-    with peer, RawClient(settings.url) as client:
-        assert Leader(client).install(100, b"state", 5) == [(1, None)]
-        wait_for(lambda: seen == [100], "the event")
-        # New entries follow the snapshot.
-        leader = Leader(client)
-        leader._id = 50
-        leader.append(100, 1, 105, 5)
-        wait_for(lambda: peer.engine.last_applied == 105, "the entries")
+    assert "unsupported format" in str(peer.error)

@@ -1,4 +1,4 @@
-"""Clusters whose peers get keys, and other keys, while they run."""
+"""Enabling and rotating keys on a running cluster."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ class Cluster:
         self.peers[settings.id].close()
         self.settings[settings.id] = settings
         self.start(settings.id)
-        self.wait_until_equal()
+        self.wait_until_applied()
 
-    def wait_until_equal(self) -> None:
-        """Wait until all peers have what is committed now."""
+    def wait_until_applied(self) -> None:
+        """Wait until all peers have applied everything that is committed now."""
         index = max(peer.engine.raft.commit_index for peer in self.peers.values())
         wait_for(lambda: all(peer.engine.last_applied >= index for peer in self.peers.values()), f"index {index}")
 
@@ -68,7 +68,7 @@ def running(settings: Sequence[Settings]) -> Iterator[Cluster]:
 
 
 class Load(threading.Thread):
-    """Makes updates until it is stopped, and keeps the first error."""
+    """Submits updates until it is stopped, and records the first error."""
 
     def __init__(self, urls: Sequence[str | tuple[str, str]], keys: Path | None) -> None:
         super().__init__(daemon=True)
@@ -103,20 +103,20 @@ class Load(threading.Thread):
 
 
 def with_keys(settings: Settings, addresses: Sequence[PeerAddress], keys: Path) -> Settings:
-    """Return the settings of a peer that also takes clients with keys, at other urls than before."""
+    """Return the settings of a peer that also accepts clients with keys, at new URLs."""
     return replace(settings, peers=tuple(addresses), keys=key_of_peer(keys / settings.id))
 
 
 def with_plain_urls(settings: Sequence[Settings], keys: Path) -> list[PeerAddress]:
-    """Return the addresses of peers that get keys, and new urls for programs with keys."""
+    """Return addresses with new encrypted URLs, keeping the old ones as plaintext URLs."""
     return [
         replace(peer, url=f"tcp://127.0.0.1:{port}?key={key_of_peer(keys / peer.id).public}", plain=peer.url)
         for peer, port in zip(settings[0].peers, free_ports(len(settings)), strict=True)
     ]
 
 
-def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
-    """The steps of docs/security.md, "Turning on keys". Nobody notices."""
+def test_enables_keys_on_running_cluster(tmp_path: Path) -> None:
+    """Follow docs/security.md, "Turning on keys", without any client seeing an error."""
     settings, keys = cluster_settings(tmp_path, 3), tmp_path / "keys"
     for role in ("writer", "admin"):
         create_key(keys / role, role)
@@ -130,12 +130,12 @@ def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
             with Load(members, keys / "writer") as load:
                 peers = [{"id": peer.id, "url": peer.url, "plain": peer.plain} for peer in addresses]
                 config = write_config(tmp_path, peers, secret=SECRET.decode(), keys="keys")
-                # The next step would lock out programs without keys, so nobody should be told to hurry.
+                # The next step locks out clients without keys, so no command should urge the operator to take it.
                 assert b"disagree" not in run_command("doctor", "-c", config).stdout
                 assert run_command("member", "list", "-c", config).stderr == b""
                 result = run_command("member", "update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
                 assert result.returncode == 0, result.stderr.decode()
-                cluster.wait_until_equal()
+                cluster.wait_until_applied()
                 load.wait_for_more()
                 old_load.wait_for_more()
                 old_load.__exit__()
@@ -147,7 +147,7 @@ def test_a_running_cluster_gets_keys(tmp_path: Path) -> None:
 
 
 def test_peers_with_and_without_keys(tmp_path: Path) -> None:
-    """A peer without keys stands for one of zmq-raft, which knows only the plain urls."""
+    """The peer without keys stands in for a zmq-raft peer, which uses only the plaintext URLs."""
     settings, keys = cluster_settings(tmp_path, 3), tmp_path / "keys"
     for role in ("admin", "reader"):
         create_key(keys / role, role)
@@ -165,7 +165,7 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
                 client.request_update(None, b"data")
             with pytest.raises(RequestError, match="needs the public key of the peer, like the others"):
                 client.request_config_update(None, urls)
-        # The encrypted urls still know roles.
+        # The encrypted URLs still enforce roles.
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "2", 1000, 1000, 1000)
         with RawClient(first.url, keys=key_of_peer(keys / "reader")) as reader:
             reader.send(b"\1", *vote)
@@ -177,8 +177,8 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
         assert b"disagree" not in result.stdout, result.stdout
 
 
-def test_programs_without_keys_reach_a_peer_behind_nat(tmp_path: Path) -> None:
-    """The address of the peer belongs to the router. Both urls are bound on another one."""
+def test_plaintext_clients_reach_peer_behind_nat(tmp_path: Path) -> None:
+    """The advertised address belongs to the NAT router, so both URLs fall back to the bind address."""
     settings, keys = cluster_settings(tmp_path, 1)[0], tmp_path / "keys"
     (own,), port = with_plain_urls([settings], keys), free_ports(1)[0]
     addresses = [replace(own, url=own.url.replace("127.0.0.1", "192.0.2.1"), plain=f"tcp://192.0.2.1:{port}")]
@@ -192,10 +192,10 @@ def test_programs_without_keys_reach_a_peer_behind_nat(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is_new: bool) -> None:
-    """It asks the others, because only they can tell it which key the leader has now.
+def test_returning_peer_accepts_rotated_leader_key(tmp_path: Path, is_new: bool) -> None:
+    """The peer learns the leader's new key by querying the other members.
 
-    If it starts without data, it has the new key in its configuration, and still belongs to the same cluster.
+    If it starts without data, it has the new key in its settings, and still joins the same cluster.
     """
     keys = tmp_path / "keys"
     create_key(keys / "admin", "admin")
@@ -227,12 +227,11 @@ def test_a_peer_that_was_away_accepts_a_leader_with_a_new_key(tmp_path: Path, is
             wait_for(lambda: cluster.peers["3"].engine.last_applied >= index, "the entry")
 
 
-def test_a_peer_refuses_its_own_old_key(tmp_path: Path) -> None:
-    """It can hear of the new one before its restart."""
+def test_peer_rejects_own_replaced_key(tmp_path: Path) -> None:
+    """The configuration with its new key can arrive before its restart."""
     settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
     members = tuple((each.id, each.url) for each in settings)
-    peer = build_peer(settings[0])
-    try:
+    with contextlib.closing(build_peer(settings[0])) as peer:
         host = peer._host
         assert host._access is not None
         own = host._access.keys.public
@@ -242,11 +241,9 @@ def test_a_peer_refuses_its_own_old_key(tmp_path: Path) -> None:
         host._update_member_keys()
         assert own not in host._access.roles
         assert "0" * 64 in host._access.roles
-    finally:
-        peer.close()
 
 
-def test_changes_that_would_separate_the_members(tmp_path: Path) -> None:
+def test_rejects_changes_that_would_partition_members(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 2, keys=keys)
@@ -262,8 +259,8 @@ def test_changes_that_would_separate_the_members(tmp_path: Path) -> None:
                 admin.request_config_update(None, members)
 
 
-def test_a_subscriber_with_keys_needs_no_publisher(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """While programs without keys are welcome, only they can use the publisher."""
+def test_subscriber_with_keys_skips_plaintext_publisher(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """While a plaintext URL exists, the publisher is plaintext too, and subscribers with keys do not use it."""
     settings, keys = cluster_settings(tmp_path, 1), tmp_path / "keys"
     create_key(keys / "writer", "writer")
     addresses = with_plain_urls(settings, keys)
@@ -296,9 +293,9 @@ def test_settings_and_keys_must_match(tmp_path: Path, changes: dict[str, object]
         replace(settings, broadcast=BroadcastSettings(), **changes)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("name", [b"nobody", b"\xff"])
-def test_programs_without_keys_cannot_claim_one(tmp_path: Path, name: bytes) -> None:
-    """Anybody can send ZeroMQ the property in which it tells the key of a client."""
+@pytest.mark.parametrize("name", [b"unknown", b"\xff"])
+def test_plaintext_client_cannot_forge_key(tmp_path: Path, name: bytes) -> None:
+    """A plaintext client can forge the User-Id property, in which libzmq reports the key."""
     settings, keys = cluster_settings(tmp_path, 1), tmp_path / "keys"
     with running([with_keys(settings[0], with_plain_urls(settings, keys), keys)]) as cluster:
         peer = cluster.leader()
@@ -309,18 +306,15 @@ def test_programs_without_keys_cannot_claim_one(tmp_path: Path, name: bytes) -> 
         assert peer.state == "leader"
 
 
-def test_what_another_peer_has_said_about_keys_ends_with_the_next_change(tmp_path: Path) -> None:
-    """A candidate asks who is a member. If a key is replaced soon after that, the old one is worth nothing."""
+def test_configuration_change_invalidates_reported_members(tmp_path: Path) -> None:
+    """A candidate caches the members that another peer reports. That must not keep a replaced key valid."""
     settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
     members = [(each.id, each.url) for each in settings]
-    peer = build_peer(settings[0])
-    try:
+    with contextlib.closing(build_peer(settings[0])) as peer:
         engine = peer.engine
-        answer = Protocols.REQUEST_CONFIG.encode_response(False, "2", [list(member) for member in members])
-        engine.receive_reply("3", [b"\xff\xff\xff\xfe", *answer], 0.0)
+        response = Protocols.REQUEST_CONFIG.encode_response(False, "2", [list(member) for member in members])
+        engine.receive_reply("3", [b"\xff\xff\xff\xfe", *response], 0.0)
         assert {*engine.members(0.5)} == {*members}
         changed = ("3", with_key(settings[2].url, "0" * 64))
         engine.raft.configurations = ConfigurationHistory(ClusterConfiguration((*members[:2], changed)), 1)
         assert {*engine.members(1.0)} == {*members[:2], changed}
-    finally:
-        peer.close()

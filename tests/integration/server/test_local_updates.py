@@ -1,4 +1,4 @@
-"""Updates through a peer in the same process return what its state machine returned."""
+"""Updates submitted through a peer in the same process return the results of its state machine."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError, new_request_id
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
@@ -26,8 +27,6 @@ from zmqraft.server.runtime.local_updates import LocalUpdates
 from zmqraft.testing.simulator import SimulatedCluster
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.machine import encode_command
-
-LONG_S = 60.0
 
 
 class Sum(StateMachineBase):
@@ -47,7 +46,7 @@ class Sum(StateMachineBase):
         return self.sum
 
 
-class Silent(StateMachineBase):
+class NoResults(StateMachineBase):
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         """Return no results."""
 
@@ -55,31 +54,28 @@ class Silent(StateMachineBase):
 @contextlib.contextmanager
 def running(directory: Path, size: int, make: Any) -> Iterator[list[ZmqRaft]]:
     with contextlib.ExitStack() as stack:
-        settings = cluster_settings(
-            directory,
-            size,
-        )
+        settings = cluster_settings(directory, size)
         peers = [stack.enter_context(build_peer(each, state_machine=lambda _: make())) for each in settings]
         wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
         yield peers
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_results_come_back_through_every_peer(tmp_path: Path, inline: bool) -> None:
+def test_returns_results_on_every_peer(tmp_path: Path, inline: bool) -> None:
     with running(tmp_path, 3, lambda: Sum(inline)) as peers:
         expected = 0
         for number in range(1, 10):
             expected += number
-            assert peers[number % 3].update(b"%d" % number).result(LONG_S) == expected
+            assert peers[number % 3].update(b"%d" % number).result(WAIT_TIMEOUT_S) == expected
         futures = [peers[number % 3].update(b"1") for number in range(300)]
-        assert sorted(future.result(LONG_S) for future in futures) == list(range(expected + 1, expected + 301))
+        assert sorted(future.result(WAIT_TIMEOUT_S) for future in futures) == list(range(expected + 1, expected + 301))
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_forked_process_cannot_use_the_peer(tmp_path: Path) -> None:
-    """It says so instead of waiting forever."""
+def test_forked_process_cannot_use_peer(tmp_path: Path) -> None:
+    """Calls raise instead of blocking forever."""
     with running(tmp_path, 1, Sum) as (peer,):
-        assert peer.update(b"1").result(LONG_S) == 1
+        assert peer.update(b"1").result(WAIT_TIMEOUT_S) == 1
         child = os.fork()
         if child == 0:
             refused = 0
@@ -94,69 +90,58 @@ def test_a_forked_process_cannot_use_the_peer(tmp_path: Path) -> None:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
 
 
-def test_a_machine_without_results(tmp_path: Path) -> None:
-    with running(tmp_path, 1, Silent) as (peer,):
-        assert peer.update(b"data").result(LONG_S) is None
-
-
-def test_waiting_for_an_index_to_be_applied(tmp_path: Path) -> None:
+def test_wait_applied(tmp_path: Path) -> None:
     with running(tmp_path, 3, Sum) as peers:
         follower = next(peer for peer in peers if peer.state == "follower")
         ahead = follower.wait_applied(1000)
-        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, timeout=LONG_S) as client:
+        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, timeout=WAIT_TIMEOUT_S) as client:
             index = client.request_update(None, b"7")
-        assert follower.wait_applied(index).result(LONG_S) >= index
+        assert follower.wait_applied(index).result(WAIT_TIMEOUT_S) >= index
         assert follower.state_machine.sum == 7  # type: ignore[attr-defined]
         assert not ahead.done()
         for peer in peers:
             peer.close()
         with pytest.raises(ClosedError):
-            ahead.result(LONG_S)
+            ahead.result(WAIT_TIMEOUT_S)
         with pytest.raises(ClosedError):
             follower.wait_applied(1)
         with pytest.raises(ClosedError):
             follower.update(b"1")
 
 
-def test_the_last_applied_index_includes_what_a_caller_has_waited_for(tmp_path: Path) -> None:
+def test_last_applied_is_current_in_callback(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         seen: list[int] = []
         peer.wait_applied(2).add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
-        peer.update(b"1").result(LONG_S)
+        peer.update(b"1").result(WAIT_TIMEOUT_S)
         assert seen == [0]
 
 
-def test_a_linearizable_read_here(tmp_path: Path) -> None:
+def test_linearizable_local_read(tmp_path: Path) -> None:
     with running(tmp_path, 3, Sum) as peers:
-        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, timeout=LONG_S) as client:
+        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, timeout=WAIT_TIMEOUT_S) as client:
             for number in range(1, 20):
                 index = client.request_update(None, b"1")
                 for peer in peers:
-                    assert peer.read_index().result(LONG_S) >= index
+                    assert peer.read_index().result(WAIT_TIMEOUT_S) >= index
                     assert peer.state_machine.sum == number  # type: ignore[attr-defined]
-        reading = peers[0].read_index(timeout=LONG_S)
+        reading = peers[0].read_index(timeout=WAIT_TIMEOUT_S)
         reading.cancel()
         waiting = [peers[0].read_index() for _ in range(100)]
-        assert {future.result(LONG_S) for future in waiting} == {index}
+        assert {future.result(WAIT_TIMEOUT_S) for future in waiting} == {index}
     with pytest.raises(ClosedError):
         peers[0].read_index()
 
 
-def test_a_read_waits_for_entries_that_this_peer_lacks() -> None:
+def test_read_waits_for_missing_entries() -> None:
     cluster = SimulatedCluster(3)
     cluster.start()
     cluster.run_until(cluster.leader)
     leader = cluster.leader()
     assert leader is not None
     follower = next(peer for peer in cluster.alive if peer is not leader)
-    cluster.network.filter = lambda is_reply, source, target, _: (
-        is_reply
-        or (source, target)
-        != (
-            leader.id,
-            follower.id,
-        )
-    )
+    blocked = (leader.id, follower.id)
+    cluster.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
     request_id = new_request_id(leader.wall_seconds())
     update = leader.local_updates.update(encode_command("put", "x", 1), request_id, None)
     cluster.run_until(update.done)
@@ -169,7 +154,7 @@ def test_a_read_waits_for_entries_that_this_peer_lacks() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_peers_that_joined_find_the_leader_without_the_first_member(restarts: bool) -> None:
+def test_joined_peers_find_leader_without_first_member(restarts: bool) -> None:
     """Their settings list only the first member, which is gone."""
     cluster = SimulatedCluster(1)
     joined = [cluster.add(peer_id, ["1"]) for peer_id in "23"]
@@ -193,26 +178,26 @@ def test_peers_that_joined_find_the_leader_without_the_first_member(restarts: bo
         assert reading.result() >= 1
 
 
-def test_repetition(tmp_path: Path) -> None:
+def test_duplicate_request_id(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         request_id = new_request_id()
         futures = [peer.update(b"5", request_id=request_id) for _ in range(3)]
-        assert futures[0].result(LONG_S) == 5
+        assert futures[0].result(WAIT_TIMEOUT_S) == 5
         # The other futures are for the same entry. If it was applied earlier, its result is gone.
         for future in futures[1:]:
-            error = future.exception(LONG_S)
+            error = future.exception(WAIT_TIMEOUT_S)
             assert isinstance(error, ResultForgottenError) or future.result() == 5
         with pytest.raises(ResultForgottenError) as caught:
-            peer.update(b"5", request_id=request_id).result(LONG_S)
-        assert peer.wait_applied(caught.value.index).result(LONG_S)
-        assert peer.update(b"1").result(LONG_S) == 6
+            peer.update(b"5", request_id=request_id).result(WAIT_TIMEOUT_S)
+        assert peer.wait_applied(caught.value.index).result(WAIT_TIMEOUT_S)
+        assert peer.update(b"1").result(WAIT_TIMEOUT_S) == 6
 
 
-def test_deadlines_and_cancellation(tmp_path: Path) -> None:
+def test_timeout_and_cancellation(tmp_path: Path) -> None:
     (settings, *_) = cluster_settings(tmp_path, 3)
     with build_peer(settings, state_machine=lambda _: Sum()) as alone:
         with pytest.raises(RequestTimeoutError):
-            alone.update(b"1", timeout=0.1).result(LONG_S)
+            alone.update(b"1", timeout=0.1).result(WAIT_TIMEOUT_S)
         with pytest.raises(LocalProtocolError):
             alone.update(b"")
         cancelled = alone.update(b"1")
@@ -220,31 +205,31 @@ def test_deadlines_and_cancellation(tmp_path: Path) -> None:
         wait_for(lambda: not alone._host.local_updates._updates, "nothing to wait for")
         waiting = alone.update(b"1")
     with pytest.raises(ClosedError):
-        waiting.result(LONG_S)
+        waiting.result(WAIT_TIMEOUT_S)
 
 
-def test_a_wrong_number_of_results_stops_the_peer(tmp_path: Path) -> None:
+def test_wrong_result_count_stops_peer(tmp_path: Path) -> None:
     class Wrong(StateMachineBase):
         def apply_entries(self, entries: EntryBatch, term: int) -> list[int]:
             return [1, 2, 3, 4, 5]
 
     (settings,) = cluster_settings(tmp_path, 1)
     with build_peer(settings, state_machine=lambda _: Wrong()) as peer:
-        assert peer.wait_closed(LONG_S)
+        assert peer.wait_closed(WAIT_TIMEOUT_S)
         assert isinstance(peer.error, PeerFailedError)
         assert "5 results for 1 entries" in str(peer.error)
 
 
-def test_callers_learn_why_the_state_machine_has_failed(tmp_path: Path) -> None:
+def test_callers_get_state_machine_failure(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         reading = peer.wait_applied(1000)
         for call in (lambda: peer.update(b"no number"), lambda: reading, lambda: peer.update(b"1"), peer.read_index):
             with pytest.raises(ClosedError, match=r"the peer has failed: .* entry 2 .*invalid literal"):
-                call().result(LONG_S)
+                call().result(WAIT_TIMEOUT_S)
 
 
-def test_a_reply_that_comes_while_the_entry_is_applied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The result is not forgotten if the leader answers just before this peer has found it."""
+def test_reply_races_with_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The result is not lost if the leader's reply arrives just before this peer records it."""
     (settings,) = cluster_settings(tmp_path, 1)
     updates, committing, request_id = LocalUpdates(settings, 0), Future[int](), new_request_id()
     monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
@@ -258,41 +243,32 @@ def test_a_reply_that_comes_while_the_entry_is_applied(tmp_path: Path, monkeypat
 
         monkeypatch.setattr(updates, "_find_results", find_late)
         updates.applied(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, request_id, b"1")]), ["result"])
-        assert result.result(LONG_S) == "result"
+        assert result.result(WAIT_TIMEOUT_S) == "result"
 
 
-def test_what_comes_with_a_snapshot_has_no_result(tmp_path: Path) -> None:
+def test_entry_covered_by_snapshot_has_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
-    updates = LocalUpdates(settings, 0)
-    committing: Future[int] = Future()
-
-    class Client:
-        def submit_update(self, data: bytes, **_: object) -> Future[int]:
-            return committing
-
-        def close(self) -> None:
-            """Do nothing."""
-
-    updates._client = Client()  # type: ignore[assignment]
+    updates, committing = LocalUpdates(settings, 0), Future[int]()
+    monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
     request_id = new_request_id()
     future = updates.update(b"data", request_id, None)
     updates.restored(4)
     committing.set_result(5)
     assert not future.done()
     updates.restored(7)
-    assert isinstance(future.exception(LONG_S), ResultForgottenError)
+    assert isinstance(future.exception(WAIT_TIMEOUT_S), ResultForgottenError)
     entry = LogEntry(8, 1, EntryType.STATE, request_id, b"data")
     committing = Future()
     future = updates.update(b"data", request_id, None)
     updates.applied(EntryBatch.from_entries([entry]), ["result"])
     assert not future.done()
     committing.set_result(8)
-    assert future.result(LONG_S) == "result"
+    assert future.result(WAIT_TIMEOUT_S) == "result"
     updates.close()
 
 
 class Log(zmqraft.asyncio.StateMachineBase):
-    """A state machine with coroutines that stores the data of its entries. It answers messages with their number."""
+    """An async state machine that stores the data of its entries, and responds to messages with their count."""
 
     def __init__(self) -> None:
         self.data: list[bytes] = []
@@ -322,7 +298,7 @@ class Log(zmqraft.asyncio.StateMachineBase):
         self.roles.append(role)
 
 
-def test_a_state_machine_of_coroutines(tmp_path: Path) -> None:
+def test_async_state_machine(tmp_path: Path) -> None:
     async def scenario() -> None:
         machine = Log()
         (settings,) = cluster_settings(tmp_path, 1)
@@ -331,7 +307,9 @@ def test_a_state_machine_of_coroutines(tmp_path: Path) -> None:
             assert len(set(indexes)) == 20
             assert sorted(machine.data) == sorted(b"%d" % number for number in range(20))
             assert await peer.wait_applied(max(indexes)) >= max(indexes)
-            async with zmqraft.asyncio.ZmqRaftClient(peer.url, secret=settings.secret, timeout=LONG_S) as client:
+            async with zmqraft.asyncio.ZmqRaftClient(
+                peer.url, secret=settings.secret, timeout=WAIT_TIMEOUT_S
+            ) as client:
                 assert await client.request_message(b"count") == [b"20"]
             waiting = asyncio.ensure_future(peer.wait_closed())
             assert (peer.state, peer.leader_id, peer.error) == ("leader", "1", None)
@@ -346,7 +324,7 @@ def test_a_state_machine_of_coroutines(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_such_a_machine_is_restored_in_its_event_loop(tmp_path: Path) -> None:
+def test_async_state_machine_restores_in_event_loop(tmp_path: Path) -> None:
     async def scenario() -> None:
         first, second = Log(), Log()
         (settings,) = cluster_settings(tmp_path, 1)
@@ -360,7 +338,7 @@ def test_such_a_machine_is_restored_in_its_event_loop(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_failure_of_such_a_machine_stops_the_peer(tmp_path: Path) -> None:
+def test_async_state_machine_failure_stops_peer(tmp_path: Path) -> None:
     class Broken(Log):
         async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[int]:
             raise KeyError("broken")
@@ -377,18 +355,18 @@ def test_a_failure_of_such_a_machine_stops_the_peer(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_start_that_is_cancelled_leaves_no_peer(tmp_path: Path) -> None:
+def test_cancelled_start_leaves_no_peer(tmp_path: Path) -> None:
     async def scenario() -> None:
         (settings,) = cluster_settings(tmp_path, 1)
         for _ in range(3):
-            peer = zmqraft.asyncio.build_peer(settings, state_machine=lambda _: Silent())
+            peer = zmqraft.asyncio.build_peer(settings, state_machine=lambda _: NoResults())
             starting = asyncio.ensure_future(peer.start())
             await asyncio.sleep(0.001)
             starting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await starting
             assert peer.state == "closed"
-        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: Silent()) as running_peer:
+        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: NoResults()) as running_peer:
             assert await running_peer.update(b"data") is None
 
     asyncio.run(scenario())

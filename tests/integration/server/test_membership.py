@@ -86,8 +86,8 @@ def report(what: str, writer: SteadyWriter) -> None:
         )
 
 
-def test_a_client_follows_the_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even if it knew only one peer, and that one dies before the client needs another one."""
+def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client starts with a single peer, which dies before the client has needed another."""
     monkeypatch.setattr("zmqraft.client.io.base._MEMBERS_INTERVAL_S", 0.1)
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
@@ -100,8 +100,8 @@ def test_a_client_follows_the_members(tmp_path: Path, monkeypatch: pytest.Monkey
         client.request_update(None, b"together")
 
 
-def test_a_new_peer_reads_large_updates(tmp_path: Path) -> None:
-    """Members get them in appends, but a peer that is not a member yet gets them in replies."""
+def test_learner_fetches_large_updates(tmp_path: Path) -> None:
+    """Members receive them in AppendEntries requests, but a learner receives them in responses."""
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         index = cluster.client().request_update(None, bytes(2_000_000))
@@ -110,7 +110,7 @@ def test_a_new_peer_reads_large_updates(tmp_path: Path) -> None:
         change(cluster, cluster.client(), "12")
 
 
-def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
+def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
     """Add two peers, remove the leader, and replace the others one by one.
 
     No update is lost, and no client sees an error.
@@ -123,7 +123,7 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
         writer.wait_for_more()
         members = "123"
 
-        def become(ids: str) -> None:
+        def change_to(ids: str) -> None:
             nonlocal members
             new = [peer_id for peer_id in ids if peer_id not in cluster.ids]
             cluster.join(*new)
@@ -134,13 +134,13 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
                 cluster.stop(peer_id)
             members = ids
 
-        become("12345")
+        change_to("12345")
         leader_id = client.request_config().leader_id
         assert leader_id is not None
-        become(members.replace(leader_id, ""))
+        change_to(members.replace(leader_id, ""))
         assert client.request_config().leader_id != leader_id
         for old, new in zip([peer_id for peer_id in members if peer_id in "123"], "67", strict=True):
-            become(members.replace(old, "") + new)
+            change_to(members.replace(old, "") + new)
         assert set(members) == set("4567")
         writer.wait_for_more()
         writer.stop()
@@ -155,8 +155,8 @@ def test_every_peer_is_replaced_under_load(tmp_path: Path) -> None:
         assert all(log == logs[0] for log in logs)
 
 
-def test_a_leader_that_is_stopped_makes_way(tmp_path: Path) -> None:
-    """After SIGTERM, another peer takes over at once, and clients are sent there."""
+def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
+    """After SIGTERM, another peer takes over immediately, and clients are redirected to it."""
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
@@ -175,8 +175,8 @@ def test_a_leader_that_is_stopped_makes_way(tmp_path: Path) -> None:
         check_entries(cluster.entries("1"), writer.acknowledged)
 
 
-def test_a_peer_that_joins_is_killed_again_and_again(tmp_path: Path) -> None:
-    """After each restart, it continues where it was."""
+def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
+    """After each restart, the learner resumes where it stopped."""
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
@@ -191,23 +191,23 @@ def test_a_peer_that_joins_is_killed_again_and_again(tmp_path: Path) -> None:
         assert cluster.entries("4")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
 
 
-def test_a_peer_that_was_replaced_with_all_others_starts_again(tmp_path: Path) -> None:
-    """The old peer tells clients with the old configuration file who the members are now."""
+def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
+    """The removed peer refers clients with an outdated configuration file to the current members."""
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.start()
         client = cluster.client()
         cluster.join("4", "5", "6")
         change(cluster, client, "456")
 
-        def knows() -> bool:
+        def has_new_members() -> bool:
             with cluster.peer_client("1") as peer:
                 return {peer_id for peer_id, _ in peer.request_config(timeout=WAIT_TIMEOUT_S).peers} == set("456")
 
-        wait_for(knows, "1 to know")
+        wait_for(has_new_members, "the new configuration on peer 1")
         cluster.stop("1")
         cluster.start("1")
-        assert knows()
+        assert has_new_members()
         # A member also starts if its configuration file does not list it.
         cluster.stop("4")
         cluster.start("4")
-        client.request_update(None, b"goes on")
+        client.request_update(None, b"after")

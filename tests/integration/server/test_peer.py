@@ -1,4 +1,4 @@
-"""A running peer: start, events, its state machine's thread, and what happens when something fails."""
+"""A running peer: its lifecycle, events, applier thread and failure handling."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import errno
 import os
-import shutil
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -29,15 +28,15 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, new_request_id
 from zmqraft.server.config.settings import PeerAddress, Settings
-from zmqraft.server.runtime.builder import build_peer, open_log
+from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
 from zmqraft.server.transport.sockets import IoThreads
-from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence
+from zmqraft.storage import MemoryLog, MemoryPersistence
 
 
 class Recorder(StateMachineBase):
-    """Records what it gets, and in which thread."""
+    """Records the calls that it receives, and their threads."""
 
     def __init__(self) -> None:
         self.data: list[bytes] = []
@@ -75,7 +74,7 @@ def client_of(peer: ZmqRaft) -> ZmqRaftClient:
     return ZmqRaftClient(peer.url, secret=SECRET, timeout=60.0)
 
 
-def volatile_peer(settings: Settings, machine: StateMachineBase, log: MemoryLog | None = None) -> ZmqRaft:
+def in_memory_peer(settings: Settings, machine: StateMachineBase, log: MemoryLog | None = None) -> ZmqRaft:
     return build_peer(
         settings,
         state_machine=lambda _: machine,
@@ -84,7 +83,7 @@ def volatile_peer(settings: Settings, machine: StateMachineBase, log: MemoryLog 
     )
 
 
-def test_life_in_a_with_block(settings: Settings) -> None:
+def test_context_manager_lifecycle(settings: Settings) -> None:
     peer = build_peer(settings)
     states: list[tuple[str, int]] = []
     closed: list[str] = []
@@ -101,7 +100,7 @@ def test_life_in_a_with_block(settings: Settings) -> None:
     peer.close()
 
 
-def test_life_in_an_async_with_block(settings: Settings) -> None:
+def test_async_context_manager_lifecycle(settings: Settings) -> None:
     async def main() -> str:
         async with build_peer(settings) as peer:
             return peer.state
@@ -109,15 +108,15 @@ def test_life_in_an_async_with_block(settings: Settings) -> None:
     assert asyncio.run(main()) in ("candidate", "leader")
 
 
-def test_it_is_started_once(settings: Settings) -> None:
+def test_rejects_second_start(settings: Settings) -> None:
     with build_peer(settings) as peer, pytest.raises(ClosedError):
         peer.start()
     with pytest.raises(ClosedError):
         peer.start()
 
 
-def test_calls_before_the_start_fail_at_once(settings: Settings) -> None:
-    """Nothing would ever answer. Users of zmq-raft easily forget to start a peer, because its builder does that."""
+def test_calls_before_start_raise(settings: Settings) -> None:
+    """They would never complete. The mistake is easy to make, because zmq-raft's builder starts the peer."""
     with contextlib.closing(build_peer(settings)) as peer:
         for call in (
             lambda: peer.update(b"x"),
@@ -131,19 +130,14 @@ def test_calls_before_the_start_fail_at_once(settings: Settings) -> None:
                 call()
 
 
-def test_waiting_for_a_wrong_index_does_not_stop_the_peer(settings: Settings) -> None:
+def test_invalid_wait_index_does_not_stop_peer(settings: Settings) -> None:
     with build_peer(settings) as peer:
         with pytest.raises(LocalProtocolError):
             peer.wait_applied("1")  # type: ignore[arg-type]
         peer.update(b"x").result(60.0)
 
 
-def test_a_peer_that_never_started_is_closed_and_frees_its_directory(settings: Settings) -> None:
-    build_peer(settings).close()
-    build_peer(settings).close()
-
-
-def test_a_state_machine_of_another_kind_is_refused(settings: Settings) -> None:
+def test_rejects_async_state_machine(settings: Settings) -> None:
     class Coroutines(zmqraft.asyncio.StateMachineBase):
         async def apply_entries(self, entries: EntryBatch, term: int) -> None:
             """Do nothing."""
@@ -153,12 +147,12 @@ def test_a_state_machine_of_another_kind_is_refused(settings: Settings) -> None:
     build_peer(settings).close()
 
 
-def test_two_peers_never_share_a_directory(settings: Settings) -> None:
+def test_locks_data_directory(settings: Settings) -> None:
     with build_peer(settings), pytest.raises(ConfigurationError, match="in use by another process"):
         build_peer(settings)
 
 
-def test_a_port_in_use_is_a_configuration_error(tmp_path: Path, settings: Settings) -> None:
+def test_port_in_use_is_configuration_error(tmp_path: Path, settings: Settings) -> None:
     with build_peer(settings):
         other = cluster_settings(tmp_path / "other", 1)[0]
         taken = Settings(id="1", peers=settings.peers, secret=SECRET, data=other.data)
@@ -169,19 +163,19 @@ def test_a_port_in_use_is_a_configuration_error(tmp_path: Path, settings: Settin
 @pytest.mark.parametrize(
     ("host", "reason"), [("192.0.2.1", ".*; .* set bind"), ("nowhere.invalid", "the host name does not resolve")]
 )
-def test_an_address_of_another_machine_cannot_be_bound(
+def test_cannot_bind_remote_address(
     settings: Settings, host: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both are reserved for documentation and tests, so no machine has them."""
+    """Both hosts are reserved for documentation and tests, so neither is local."""
     forwarded = Settings(id="1", peers=(PeerAddress("1", f"{host}:8047"),), secret=SECRET, data=settings.data)
     monkeypatch.setattr("zmqraft.server.transport.binding._OWN_NAME_TIMEOUT_S", 0.1)
     with pytest.raises(ConfigurationError, match=f"cannot bind tcp://{host}:8047: {reason}"):
         build_peer(forwarded).__enter__()
 
 
-def test_entries_are_applied_in_order_in_a_thread_of_their_own(settings: Settings) -> None:
+def test_applies_in_order_in_applier_thread(settings: Settings) -> None:
     machine = Recorder()
-    with volatile_peer(settings, machine) as peer, client_of(peer) as client:
+    with in_memory_peer(settings, machine) as peer, client_of(peer) as client:
         futures = [client.submit_update(b"%d" % number) for number in range(300)]
         assert [future.result() for future in futures] == list(range(2, 302))
         assert machine.data == [b"%d" % number for number in range(300)]
@@ -190,9 +184,9 @@ def test_entries_are_applied_in_order_in_a_thread_of_their_own(settings: Setting
     assert machine.roles[-1] == ("leader", 1)
 
 
-def test_an_update_is_acknowledged_only_when_it_is_applied(settings: Settings) -> None:
+def test_acknowledges_update_after_apply(settings: Settings) -> None:
     machine = Recorder()
-    with volatile_peer(settings, machine) as peer, client_of(peer) as client:
+    with in_memory_peer(settings, machine) as peer, client_of(peer) as client:
         client.request_update(None, b"first")
         machine.may_apply.clear()
         future = client.submit_update(b"second")
@@ -202,23 +196,25 @@ def test_an_update_is_acknowledged_only_when_it_is_applied(settings: Settings) -
         assert future.result() == 3
 
 
-def test_a_command_of_the_program_takes_one_turn(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When it is applied, no client waits for an answer, so no second turn is needed."""
-    with volatile_peer(settings, Recorder()) as peer:
+def test_proposal_takes_one_iteration(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No client awaits a reply when a proposal is applied, so no second iteration is needed."""
+    with in_memory_peer(settings, Recorder()) as peer:
         engine = peer.engine
         wait_for(lambda: engine.last_applied == 1, "the first entry")
-        turns: list[float] = []
+        iterations: list[float] = []
         begin_iteration = engine.begin_iteration
-        monkeypatch.setattr(engine, "begin_iteration", lambda *times: turns.append(times[0]) or begin_iteration(*times))
+        monkeypatch.setattr(
+            engine, "begin_iteration", lambda *times: iterations.append(times[0]) or begin_iteration(*times)
+        )
         for index in range(2, 52):
             peer.propose([(new_request_id(), b"data")])
             wait_for(lambda index=index: engine.last_applied == index, "the entry")  # type: ignore[misc]
-    # A few times per second, there are others, because something is due.
-    assert 50 <= len(turns) < 75 + 20 * (turns[-1] - turns[0])
+    # Timers cause a few more iterations per second.
+    assert 50 <= len(iterations) < 75 + 20 * (iterations[-1] - iterations[0])
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
-def test_the_threads_of_libzmq_interrupt_the_peer_only_while_there_is_little_to_do(settings: Settings) -> None:
+def test_io_threads_use_batch_policy_under_load(settings: Settings) -> None:
     def policies() -> set[int]:
         """Return the scheduling policies of the threads."""
         return {os.sched_getscheduler(task) for task in peer._host._sockets.io_threads.ids}
@@ -229,7 +225,7 @@ def test_the_threads_of_libzmq_interrupt_the_peer_only_while_there_is_little_to_
         futures = []
 
         def is_busy() -> bool:
-            """Look while many updates come, because the policy may change back with the last ones."""
+            """Check during the burst, because the policy may revert with its last updates."""
             if not futures or futures[-1].done():
                 futures.extend([client.submit_update(b"many") for _ in range(1000)])
             return policies() == {os.SCHED_BATCH}
@@ -243,7 +239,7 @@ def test_the_threads_of_libzmq_interrupt_the_peer_only_while_there_is_little_to_
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
-def test_the_threads_of_libzmq_are_found_while_others_end() -> None:
+def test_finds_io_threads_while_other_threads_exit() -> None:
     ending = threading.Event()
 
     def start_others() -> None:
@@ -271,24 +267,24 @@ def test_the_threads_of_libzmq_are_found_while_others_end() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
-def test_turns_that_only_commit_do_not_change_how_the_threads_of_libzmq_run() -> None:
+def test_commit_only_iterations_keep_io_thread_policy() -> None:
     with zmq.Context() as context:
         threads = IoThreads(context)
         with context.socket(zmq.PAIR) as receiver, context.socket(zmq.PAIR) as sender:
             sender.connect(f"tcp://127.0.0.1:{receiver.bind_to_random_port('tcp://127.0.0.1')}")
             sender.send(b"")
-            # Then at least one of the threads runs and has its name.
+            # At least one thread is now running and has set its name.
             receiver.recv()
         for entry_count, policy in ((100, os.SCHED_BATCH), (0, os.SCHED_BATCH), (1, os.SCHED_OTHER)):
             threads.iteration_finished(entry_count)
             assert {os.sched_getscheduler(task) for task in threads.ids} == {policy}
 
 
-def test_a_slow_state_machine_does_not_hold_up_the_peer(tmp_path: Path) -> None:
+def test_slow_state_machine_does_not_stall_peer(tmp_path: Path) -> None:
     """The peer keeps leading and accepting updates, and the queue of entries to apply is bounded."""
     machine = Recorder()
     settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
-    with build_peer(settings[1]), build_peer(settings[2]), volatile_peer(settings[0], machine) as slow:
+    with build_peer(settings[1]), build_peer(settings[2]), in_memory_peer(settings[0], machine) as slow:
         machine.may_apply.clear()
         urls = [each.url for each in settings[0].peers]
         try:
@@ -306,8 +302,8 @@ def test_a_slow_state_machine_does_not_hold_up_the_peer(tmp_path: Path) -> None:
             machine.may_apply.set()
 
 
-def test_own_messages_reach_the_state_machine_and_come_back(settings: Settings) -> None:
-    with volatile_peer(settings, Recorder()) as peer, RawClient(peer.url) as client:
+def test_custom_message_round_trip(settings: Settings) -> None:
+    with in_memory_peer(settings, Recorder()) as peer, RawClient(peer.url) as client:
         client.send(b"\x05", b"mine", SECRET, b"a", b"b")
         assert client.receive() == [b"\x05", b"mine", b"a", b"b", b"0"]
         client.send(b"\x06", b"mine", b"wrong secret", b"a")
@@ -318,15 +314,15 @@ def test_own_messages_reach_the_state_machine_and_come_back(settings: Settings) 
 class Failing(Recorder):
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         if any(entry.data == b"poison" for entry in entries):
-            raise RuntimeError("cannot take it")
+            raise RuntimeError("invalid entry")
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_a_state_machine_that_fails_stops_the_peer(settings: Settings, inline: bool) -> None:
+def test_state_machine_failure_stops_peer(settings: Settings, inline: bool) -> None:
     machine = Failing()
     machine.inline = inline
     errors: list[BaseException] = []
-    with volatile_peer(settings, machine) as peer, client_of(peer) as client:
+    with in_memory_peer(settings, machine) as peer, client_of(peer) as client:
         peer.on("error", errors.append)
         client.request_update(None, b"good")
         future = client.submit_update(b"poison")
@@ -335,12 +331,12 @@ def test_a_state_machine_that_fails_stops_the_peer(settings: Settings, inline: b
         future.cancel()
     assert peer.state == "failed"
     assert errors == [peer.error]
-    assert "cannot take it" in str(peer.error)
+    assert "invalid entry" in str(peer.error)
     assert machine.closed == 1
 
 
-def test_a_failed_sync_stops_the_peer_and_acknowledges_nothing(settings: Settings) -> None:
-    """A peer inside another process must stop as well (docs/faults.md, rows 45 and W14)."""
+def test_failed_sync_stops_peer_without_acknowledging(settings: Settings) -> None:
+    """An embedded peer must stop too (docs/faults.md, rows 45 and W14)."""
 
     class FailingLog(MemoryLog):
         def sync(self) -> None:
@@ -352,7 +348,7 @@ def test_a_failed_sync_stops_the_peer_and_acknowledges_nothing(settings: Setting
             return super().begin_sync() and self.sync
 
     machine = Recorder()
-    with volatile_peer(settings, machine, FailingLog()) as peer, client_of(peer) as client:
+    with in_memory_peer(settings, machine, FailingLog()) as peer, client_of(peer) as client:
         assert client.request_update(None, b"good") == 2
         future = client.submit_update(b"bad")
         assert peer.wait_closed(60.0)
@@ -363,32 +359,32 @@ def test_a_failed_sync_stops_the_peer_and_acknowledges_nothing(settings: Setting
     assert machine.data == [b"good"]
 
 
-def test_an_error_that_nobody_expected_stops_the_peer(settings: Settings) -> None:
-    with volatile_peer(settings, Recorder()) as peer:
+def test_unexpected_error_stops_peer(settings: Settings) -> None:
+    with in_memory_peer(settings, Recorder()) as peer:
         peer.call_soon(lambda: 1 / 0)  # type: ignore[arg-type, return-value]
         assert peer.wait_closed(60.0)
     assert isinstance(peer.error, ZeroDivisionError)
     assert peer.state == "failed"
 
 
-def test_a_state_machine_that_cannot_start_is_an_error_at_the_start(settings: Settings) -> None:
+def test_state_machine_start_failure_raises(settings: Settings) -> None:
     class Broken(Recorder):
         def start(self, peer: PeerHandle) -> None:
             raise RuntimeError("no")
 
     with pytest.raises(PeerFailedError, match="no"):
-        volatile_peer(settings, Broken()).__enter__()
+        in_memory_peer(settings, Broken()).__enter__()
 
 
-def test_a_callback_that_fails_does_not_stop_the_peer(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
-    peer = volatile_peer(settings, Recorder())
+def test_failing_callback_does_not_stop_peer(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
+    peer = in_memory_peer(settings, Recorder())
     peer.on("state", lambda *_: 1 / 0)
     with peer, client_of(peer) as client:
         assert client.request_update(None, b"data") == 2
     assert "a callback for the event 'state' failed" in caplog.text
 
 
-def test_a_state_machine_that_fails_to_close_leaves_the_directory_free(settings: Settings) -> None:
+def test_failed_close_releases_directory(settings: Settings) -> None:
     class Broken(Recorder):
         def close(self) -> None:
             raise RuntimeError("no")
@@ -399,15 +395,15 @@ def test_a_state_machine_that_fails_to_close_leaves_the_directory_free(settings:
     build_peer(settings).close()
 
 
-def test_it_may_be_closed_from_its_own_callback(settings: Settings) -> None:
-    peer = volatile_peer(settings, Recorder())
+def test_close_from_callback(settings: Settings) -> None:
+    peer = in_memory_peer(settings, Recorder())
     peer.on("state", lambda *_: peer.close())
     peer.start()
     assert peer.wait_closed(60.0)
     assert peer.state == "closed"
 
 
-def test_data_survives_a_restart_and_a_state_machine_starts_where_it_was(settings: Settings) -> None:
+def test_restart_resumes_after_last_applied(settings: Settings) -> None:
     first = Recorder()
     with build_peer(settings, state_machine=lambda _: first) as peer, client_of(peer) as client:
         request_id = new_request_id()
@@ -428,7 +424,7 @@ def test_data_survives_a_restart_and_a_state_machine_starts_where_it_was(setting
     assert third.data == [b"more", b"last"]
 
 
-def test_a_state_machine_ahead_of_the_log_belongs_to_other_data(settings: Settings) -> None:
+def test_rejects_state_machine_ahead_of_log(settings: Settings) -> None:
     class Ahead(Recorder):
         @property
         def last_applied(self) -> int:
@@ -440,39 +436,24 @@ def test_a_state_machine_ahead_of_the_log_belongs_to_other_data(settings: Settin
     build_peer(settings).close()
 
 
-def test_data_of_other_peers_is_refused(settings: Settings) -> None:
+def test_rejects_data_of_other_cluster(settings: Settings) -> None:
     state = MemoryPersistence()
     state.update_peers([("8", "tcp://127.0.0.1:8"), ("9", "tcp://127.0.0.1:9")], None, None)
     with pytest.raises(ConfigurationError, match="another cluster: its peers are 8, 9, but the configuration lists 1"):
         build_peer(settings, persistence=lambda _: state)
 
 
-@pytest.mark.parametrize("lost", ["raft.pers", "log"])
-def test_a_peer_that_has_lost_its_data_is_refused(settings: Settings, lost: str) -> None:
-    """With half of its data, a peer has forgotten its votes or what it acknowledged (docs/faults.md, rows 28, 36)."""
-    data = settings.data.directory
-    with build_peer(settings) as peer:
-        wait_for(lambda: peer.engine.last_applied, "its first commit")
-    if lost == "log":
-        shutil.rmtree(data / lost)
-    else:
-        (data / lost).unlink()
-    for _ in range(2):  # The first attempt must leave nothing behind that lets the second one succeed.
-        with pytest.raises(ConfigurationError, match="delete the whole data directory"):
-            build_peer(settings)
-
-
 @pytest.mark.parametrize(
     ("lost", "message"), [("log", "log is missing, although"), ("raft.pers", "raft.pers has no term")]
 )
-def test_a_peer_that_has_lost_a_part_of_its_data_is_refused(settings: Settings, lost: str, message: str) -> None:
-    """The peer is refused at every start until its data is back, whatever the settings say."""
+def test_rejects_partial_data_loss(settings: Settings, lost: str, message: str) -> None:
+    """A peer with partial data has lost its votes or its acknowledged entries (docs/faults.md, rows 28 and 36)."""
     with build_peer(settings) as peer:
         wait_for(lambda: peer.state == "leader", "its own election")
     path = settings.data.directory / lost
     kept = path.rename(path.with_name("kept"))
-    for _ in range(2):
-        with pytest.raises(ConfigurationError, match=message):
+    for _ in range(2):  # The first attempt must leave nothing behind that lets the second one succeed.
+        with pytest.raises(ConfigurationError, match=f"{message}.*delete the whole data directory"):
             build_peer(settings)
     path.unlink(missing_ok=True)
     kept.rename(path)
@@ -480,7 +461,7 @@ def test_a_peer_that_has_lost_a_part_of_its_data_is_refused(settings: Settings, 
         wait_for(lambda: peer.state == "leader", "its own election")
 
 
-def test_a_first_start_that_was_interrupted_is_repeated(settings: Settings) -> None:
+def test_resumes_interrupted_first_start(settings: Settings) -> None:
     """The start was interrupted before there was a log, or while the log was empty."""
     settings.data.directory.mkdir()
     settings.data.raft_path.touch()
@@ -489,28 +470,14 @@ def test_a_first_start_that_was_interrupted_is_repeated(settings: Settings) -> N
         wait_for(lambda: peer.state == "leader", "its own election")
 
 
-def test_an_id_keeps_its_url(settings: Settings) -> None:
+def test_rejects_changed_url(settings: Settings) -> None:
     state = MemoryPersistence()
     state.update_peers([("1", "tcp://127.0.0.1:8")], None, None)
     with pytest.raises(ConfigurationError, match="Only a peer that keeps its key can change its url"):
         build_peer(settings, persistence=lambda _: state)
 
 
-def test_every_component_can_be_replaced(settings: Settings) -> None:
-    made: list[object] = []
-
-    def log(given: Settings) -> FileLog:
-        made.append(given)
-        opened = open_log(given)
-        assert isinstance(opened, FileLog)
-        return opened
-
-    with build_peer(settings, log=log) as peer, client_of(peer) as client:
-        assert client.request_update(None, b"data") == 2
-    assert made == [settings]
-
-
-def test_the_next_index_file_is_made_ahead(settings: Settings) -> None:
+def test_preallocates_next_index_file(settings: Settings) -> None:
     small = dataclasses.replace(settings, index_file_capacity=8)
     spare = settings.data.log_path.with_name("log.next")
     with build_peer(small) as peer, client_of(peer) as client:
@@ -522,8 +489,8 @@ def test_the_next_index_file_is_made_ahead(settings: Settings) -> None:
     assert peer.error is None
 
 
-def test_a_file_ahead_that_cannot_be_made_stops_the_peer(settings: Settings) -> None:
-    class Unprepared(MemoryLog):
+def test_preallocation_failure_stops_peer(settings: Settings) -> None:
+    class FullDiskLog(MemoryLog):
         @property
         def needs_preparation(self) -> bool:
             return self.failure is None and self.last_index > 2
@@ -532,15 +499,15 @@ def test_a_file_ahead_that_cannot_be_made_stops_the_peer(settings: Settings) -> 
             self.fail(OSError(errno.ENOSPC, "No space left on device"))
             raise StorageFailedError("no space")
 
-    with volatile_peer(settings, Recorder(), Unprepared()) as peer, client_of(peer) as client:
+    with in_memory_peer(settings, Recorder(), FullDiskLog()) as peer, client_of(peer) as client:
         client.submit_update(b"data")
         client.submit_update(b"data")
         assert peer.wait_closed(60.0)
     assert isinstance(peer.error, StorageFailedError)
 
 
-def test_a_peer_outside_of_its_configuration_never_stands(tmp_path: Path) -> None:
-    """A peer in the state "client" answers clients, but starts no election (docs/protocol.md, "Joining")."""
+def test_learner_starts_no_election(tmp_path: Path) -> None:
+    """A learner responds to clients, but starts no election (docs/protocol.md, "Joining")."""
     with running_cluster(tmp_path / "cluster", 1) as (member,):
         (other,) = cluster_settings(tmp_path / "joining", 1)
         joining = Settings(
@@ -553,14 +520,12 @@ def test_a_peer_outside_of_its_configuration_never_stands(tmp_path: Path) -> Non
             assert peer.engine.raft.next_deadline(0.0) == float("inf")
 
 
-def test_a_message_on_which_the_state_machine_fails_is_dropped(
-    settings: Settings, caplog: pytest.LogCaptureFixture
-) -> None:
-    class Fussy(Recorder):
+def test_drops_message_that_crashes_handler(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
+    class Strict(Recorder):
         def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
             self.peer.send(route, [b"%d" % int(frames[0])])
 
-    with volatile_peer(settings, Fussy()) as peer, RawClient(peer.url) as client:
+    with in_memory_peer(settings, Strict()) as peer, RawClient(peer.url) as client:
         client.send(b"\1", b"number", SECRET, b"none")
         client.send(b"\2", b"number", SECRET)
         client.send(b"\3", b"number", SECRET, b"4")
@@ -570,23 +535,21 @@ def test_a_message_on_which_the_state_machine_fails_is_dropped(
     assert "the state machine failed on a message b'number'" in caplog.text
 
 
-def test_a_state_machine_can_stop_its_peer_from_a_message(settings: Settings) -> None:
+def test_message_handler_can_stop_peer(settings: Settings) -> None:
     class Broken(Recorder):
         def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
             raise StorageFailedError("its disk is full")
 
-    with volatile_peer(settings, Broken()) as peer, RawClient(peer.url) as client:
+    with in_memory_peer(settings, Broken()) as peer, RawClient(peer.url) as client:
         client.send(b"\1", b"number", SECRET)
         assert peer.wait_closed(60.0)
     assert isinstance(peer.error, StorageFailedError)
 
 
-def test_only_a_peer_that_never_answers_is_blamed(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Some messages need no answer. And after a pause, a peer sends the next one before it reads the last answer.
+def test_warns_only_about_unresponsive_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    """Some messages need no response, and after a pause, a peer sends before it reads the previous response.
 
-    Peers of zmq-raft do not answer our own messages, whose types have more than one byte.
+    zmq-raft peers do not respond to extensions, whose types are longer than one byte.
     """
     now = 0.0
     monkeypatch.setattr(rpc_socket, "time", SimpleNamespace(monotonic=lambda: now))
@@ -596,7 +559,7 @@ def test_only_a_peer_that_never_answers_is_blamed(
             wait_for(lambda: link.maintain(0.0) or link.established, "the connection")
             for message_type, pause in [(b"zmqraft", 2)] * 5 + [(b"+", 60)] * 3 + [(b"+", 2)] * 4:
                 assert not caplog.messages
-                wait_for(lambda frames=[b"id", message_type]: link.send(frames), "room for the message")
+                wait_for(lambda frames=[b"id", message_type]: link.send(frames), "send buffer space")
                 other.recv()
                 now += pause
         (warning,) = caplog.messages

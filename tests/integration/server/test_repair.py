@@ -1,4 +1,4 @@
-"""Peers that are processes repair their damaged logs from the other peers."""
+"""Peer processes repair their corrupt logs from the other peers."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from zmqraft.protocol import LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence
 
 
-def damage(cluster: ProcessCluster, peer_id: str, *indexes: int) -> Path:
-    """Change a byte of each of these entries on the disk of a peer. Return the file of the last one."""
+def corrupt(cluster: ProcessCluster, peer_id: str, *indexes: int) -> Path:
+    """Flip a bit in each of these entries on a peer's disk, and return the file of the last one."""
     folder = cluster.directory / "data" / peer_id / "log/00000/00/00"
     path = folder
     for index in indexes:
@@ -39,7 +39,7 @@ def cluster_of(
 ) -> Iterator[tuple[ProcessCluster, list[LogEntry]]]:
     """Write the same ``updates`` updates to the logs of all peers, in index files of 64 entries.
 
-    Yield the cluster, which does not run yet, and the entries.
+    Yields the cluster, which has not been started, and the entries.
     """
     data = (make_entry(index, 1, b"update %d " % index * 20) for index in range(2, updates + 2))
     entries = [LogEntry.checkpoint(1, 1), *data]
@@ -57,9 +57,9 @@ def cluster_of(
         yield cluster, entries
 
 
-def test_damaged_entries_come_from_the_others(tmp_path: Path) -> None:
+def test_fetches_corrupt_entries_from_peers(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3, 500) as (cluster, expected):
-        damage(cluster, "1", 5, 6, 7, 63, 64, 300, 499)
+        corrupt(cluster, "1", 5, 6, 7, 63, 64, 300, 499)
         cluster.start("2", "3", "1")
         process = cluster.running["1"]
         process.wait_logged("entries 499 to 499")
@@ -71,11 +71,11 @@ def test_damaged_entries_come_from_the_others(tmp_path: Path) -> None:
             assert cluster.entries(peer_id)[: len(expected)] == expected
 
 
-def test_a_damaged_peer_does_not_take_part(tmp_path: Path) -> None:
-    """A healthy peer does not get its vote. With two healthy peers, it is repaired."""
+def test_corrupt_peer_does_not_vote(tmp_path: Path) -> None:
+    """The corrupt peer withholds its vote, and is repaired only once two healthy peers elect a leader."""
     # Without pre-votes, every election raises the term.
     with cluster_of(tmp_path, 3, 100, preventSpiralElections=False) as (cluster, expected):
-        damage(cluster, "1", 50)
+        corrupt(cluster, "1", 50)
         cluster.begin("1")
         cluster.start("2")
         waiting = cluster.running["1"]
@@ -95,10 +95,10 @@ def test_a_damaged_peer_does_not_take_part(tmp_path: Path) -> None:
         assert cluster.entries("1")[: len(expected)] == expected
 
 
-def test_entries_of_another_cluster_are_not_taken(tmp_path: Path) -> None:
-    """They would replace the damaged entry, or cut the log before it."""
+def test_ignores_entries_of_other_cluster(tmp_path: Path) -> None:
+    """They would overwrite the corrupt entry, or truncate the log before it."""
     with cluster_of(tmp_path, 3, 20) as (cluster, _):
-        path = damage(cluster, "1", 5)
+        path = corrupt(cluster, "1", 5)
         content = path.read_bytes()
         file = cluster.directory / "data/1/raft.pers"
         with contextlib.closing(RaftPersistence.open(file, peer_id="1", cluster=SECRET.encode())) as state:
@@ -111,15 +111,15 @@ def test_entries_of_another_cluster_are_not_taken(tmp_path: Path) -> None:
         assert path.read_bytes() == content
 
 
-def test_a_snapshot_comes_where_the_others_have_no_entries(tmp_path: Path) -> None:
-    """The snapshot replaces the damaged entries. The entries above it and the list of members stay."""
+def test_falls_back_to_leader_snapshot(tmp_path: Path) -> None:
+    """The snapshot replaces the corrupt entries. Later entries and the configuration are preserved."""
     with cluster_of(tmp_path, 3, 200) as (cluster, expected):
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:
                 snapshot = log.begin_snapshot(120, SnapshotContext())([b"state", b" at 120"])
                 log.begin_compaction(snapshot)()
                 log.compact(snapshot)
-        damage(cluster, "1", 5, 70, 71, 150)
+        corrupt(cluster, "1", 5, 70, 71, 150)
         cluster.start("2", "3", "1")
         assert cluster.running["1"].has_logged("receiving its snapshot up to entry 120")
         cluster.wait_applied(cluster.client().request_update(None, b"after that"))
@@ -127,17 +127,17 @@ def test_a_snapshot_comes_where_the_others_have_no_entries(tmp_path: Path) -> No
         with contextlib.closing(cluster.log("1")) as log:
             assert (log.first_index, log.snapshot.read(0, 100)) == (121, b"state at 120")
             assert log.snapshot.context.peers == list(cluster.urls.items())
-            # With these, a repeated update is recognized even if the clock of the machine is wrong.
+            # The ids deduplicate retries even if the machine's clock is wrong.
             request_ids = log.snapshot.context.request_ids
             assert all(entry.request_id in request_ids for entry in expected[:120] if entry.is_state)
         assert cluster.entries("1")[: len(expected) - 120] == expected[120:]
-        # From now on, damage below the snapshot is ignored.
+        # Corruption below the snapshot is now ignored.
         cluster.start()
         assert cluster.running["1"].has_logged("ignored, because the entry is below the snapshot")
         cluster.stop()
 
 
-def test_a_snapshot_above_the_log_comes_with_its_configuration(tmp_path: Path) -> None:
+def test_snapshot_beyond_log_includes_configuration(tmp_path: Path) -> None:
     """Without it, the repaired peer could not be elected until the next membership change."""
     with cluster_of(tmp_path, 3, 20) as (cluster, _):
         cluster.start("2", "3")
@@ -148,7 +148,7 @@ def test_a_snapshot_above_the_log_comes_with_its_configuration(tmp_path: Path) -
                 snapshot = log.begin_snapshot(last, SnapshotContext())([b"state"])
                 log.begin_compaction(snapshot)()
                 log.compact(snapshot)
-        damage(cluster, "1", 5)
+        corrupt(cluster, "1", 5)
         cluster.start("2", "3", "1")
         cluster.stop()
         with contextlib.closing(cluster.log("1")) as log:
@@ -156,14 +156,14 @@ def test_a_snapshot_above_the_log_comes_with_its_configuration(tmp_path: Path) -
             assert log.snapshot.context.peers == list(cluster.urls.items())
 
 
-def test_damage_while_it_runs(tmp_path: Path) -> None:
-    """The next leader repairs the old one, and the reader continues there."""
+def test_repairs_corruption_at_runtime(tmp_path: Path) -> None:
+    """The next leader repairs the old one, and the reader resumes from the new leader."""
     with cluster_of(tmp_path, 3, 500) as (cluster, expected):
         cluster.start()
         client = cluster.client()
         leader_id = client.request_config(timeout=WAIT_TIMEOUT_S).leader_id
         assert leader_id is not None
-        damage(cluster, leader_id, 200)
+        corrupt(cluster, leader_id, 200)
         client.close()
         with cluster.client().request_entries(0, count=len(expected)) as entries:
             assert list(entries) == expected

@@ -1,4 +1,4 @@
-"""An entry on which the state machine fails is named, and can be skipped."""
+"""An entry that crashes the state machine is identified, and can be skipped."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def entries(data: DataSettings, first: int = 1, last: int = 10) -> EntryBatch:
         return log.read(first, last, 1 << 20)
 
 
-def test_a_state_machine_gets_an_empty_entry_instead(data: DataSettings) -> None:
+def test_substitutes_empty_entry(data: DataSettings) -> None:
     (entry,) = skip_entries(data, [BAD])
     assert (entry.index, entry.data) == (BAD, b"7")
     machine = Failing()
@@ -69,14 +69,14 @@ def test_a_state_machine_gets_an_empty_entry_instead(data: DataSettings) -> None
     }
 
 
-def test_another_entry_at_that_index_is_not_skipped(data: DataSettings) -> None:
+def test_does_not_skip_entry_of_other_term(data: DataSettings) -> None:
     skip_entries(data, [BAD])
     machine = Failing()
     GuardedStateMachine(machine, data.directory).apply_entries(batch_of(make_entry(BAD, 4, b"other")), 4)
     assert machine.applied == {BAD: (EntryType.STATE, b"other")}
 
 
-def test_skipped_entries_add_up(data: DataSettings) -> None:
+def test_skipped_entries_accumulate(data: DataSettings) -> None:
     skip_entries(data, [2, 1])
     skip_entries(data, [9, 2, BAD])
     machine = Failing()
@@ -84,7 +84,7 @@ def test_skipped_entries_add_up(data: DataSettings) -> None:
     assert [index for index, (kind, _) in machine.applied.items() if kind is EntryType.CHECKPOINT] == [1, 2, 7, 9]
 
 
-def test_the_entry_is_named_at_the_next_start(data: DataSettings) -> None:
+def test_identifies_failing_entry_after_restart(data: DataSettings) -> None:
     with pytest.raises(PeerFailedError, match=r"one of the entries 4 to 8: KeyError..what is 7"):
         GuardedStateMachine(Failing(), data.directory).apply_entries(entries(data, 4, 8), 3)
     machine = Failing()
@@ -98,45 +98,45 @@ def test_the_entry_is_named_at_the_next_start(data: DataSettings) -> None:
     assert machine.batches == [(1, 3), (4, 4), (5, 5), (6, 6), (7, 7)]
     skip_entries(data, [BAD])
     assert GuardedStateMachine(Failing(), data.directory).apply_entries(entries(data), 3) == list(range(1, 11))
-    # Now they are no longer suspected, so the next start applies them at once.
+    # The entries are no longer suspect, so the next start applies them as one batch.
     machine = Failing()
     GuardedStateMachine(machine, data.directory).apply_entries(entries(data), 3)
     assert machine.batches == [(1, 10)]
 
 
-def test_what_storage_says_is_not_blamed_on_an_entry(data: DataSettings) -> None:
+def test_storage_error_is_not_attributed_to_entry(data: DataSettings) -> None:
     with pytest.raises(StorageFailedError):
         GuardedStateMachine(Failing(StorageFailedError), data.directory).apply_entries(entries(data), 3)
 
 
-def test_what_cannot_be_skipped(data: DataSettings) -> None:
-    def refused(index: int, reason: str) -> None:
+def test_rejects_unskippable_entries(data: DataSettings) -> None:
+    def assert_rejected(index: int, reason: str) -> None:
         with pytest.raises(ConfigurationError, match=reason):
             skip_entries(data, [BAD, index])
         assert not (data.directory / "skipped.json").exists()
 
-    refused(10, "type CHECKPOINT.* cannot be skipped")
-    refused(11, "ends with entry 10")
+    assert_rejected(10, "type CHECKPOINT.* cannot be skipped")
+    assert_rejected(11, "ends with entry 10")
     with contextlib.closing(FileLog.open(data.log_path, data.snapshot_path)) as log:
         snapshot = log.begin_snapshot(5, None)([b"state"])
         log.begin_compaction(snapshot)()
         log.compact(snapshot)
-    refused(5, "starts from a snapshot of entry 5")
+    assert_rejected(5, "starts from a snapshot of entry 5")
     with lock_directory(data.directory):
-        refused(6, "in use by another process")
+        assert_rejected(6, "in use by another process")
     with pytest.raises(ConfigurationError, match="there is no log"):
         skip_entries(DataSettings(data.directory / "other"), [1])
 
 
-def test_a_damaged_list_is_not_ignored(data: DataSettings) -> None:
+def test_rejects_corrupt_skip_file(data: DataSettings) -> None:
     for content in ("", "[]", "{}", '{"skipped": [1], "suspects": [0, 0]}'):
         (data.directory / "skipped.json").write_text(content)
-        with pytest.raises(CorruptionError, match="is damaged: replace it"):
+        with pytest.raises(CorruptionError, match="is corrupt: replace it"):
             GuardedStateMachine(Failing(), data.directory)
 
 
 @pytest.mark.parametrize("is_inline", [False, True])
-def test_a_peer_runs_again(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_inline: bool) -> None:
+def test_peer_restarts_after_skip(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_inline: bool) -> None:
     class Machine(Failing):
         inline = is_inline
 
@@ -166,7 +166,7 @@ def test_a_peer_runs_again(tmp_path: Path, caplog: pytest.LogCaptureFixture, is_
     assert restored == [[1, 2, 3]]
 
 
-def test_the_command(data: DataSettings) -> None:
+def test_skip_command(data: DataSettings) -> None:
     result = run_command("data", "skip", data.directory, 3, BAD)
     assert (result.returncode, result.stdout) == (0, b"")
     assert [line.split(b" (")[0][-8:] for line in result.stderr.splitlines()] == [b" entry 3", b" entry 7"]

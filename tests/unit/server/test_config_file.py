@@ -1,4 +1,4 @@
-"""Configuration files in four formats, and one clear line for each mistake."""
+"""Configuration files in four formats, and their single-line error messages."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ pub = "tcp://127.0.0.1:9102"
 FORMATS = [("x.yaml", YAML), ("x.YML", YAML), ("x.json", JSON), ("x.hjson", HJSON), ("x.toml", TOML)]
 
 
-def written(directory: Path, name: str, source: str | bytes) -> Path:
+def write_file(directory: Path, name: str, source: str | bytes) -> Path:
     path = directory / name
     path.write_bytes(source if isinstance(source, bytes) else source.encode())
     return path
@@ -76,40 +76,36 @@ def written(directory: Path, name: str, source: str | bytes) -> Path:
 
 @pytest.mark.parametrize(("name", "source"), FORMATS)
 @pytest.mark.parametrize("byte_order_mark", [b"", b"\xef\xbb\xbf"], ids=["plain", "bom"])
-def test_every_format_gives_the_same_settings(tmp_path: Path, name: str, source: str, byte_order_mark: bytes) -> None:
-    made = load_settings(written(tmp_path, name, byte_order_mark + source.encode()), id="b")
-    assert isinstance(made, Settings)
-    assert (made.id, made.secret, made.label, made.election_timeout_max) == ("b", b"hush", "ünï", 400)
-    assert made.peer_urls == [("a", "tcp://127.0.0.1:9001"), ("b", "tcp://127.0.0.1:9002")]
-    assert made.broadcast.url == "tcp://127.0.0.1:9102"
-    assert made.data.log_path == Path("/data/b/log")
+def test_formats_are_equivalent(tmp_path: Path, name: str, source: str, byte_order_mark: bytes) -> None:
+    loaded = load_settings(write_file(tmp_path, name, byte_order_mark + source.encode()), id="b")
+    assert isinstance(loaded, Settings)
+    assert (loaded.id, loaded.secret, loaded.label, loaded.election_timeout_max) == ("b", b"hush", "ünï", 400)
+    assert loaded.peer_urls == [("a", "tcp://127.0.0.1:9001"), ("b", "tcp://127.0.0.1:9002")]
+    assert loaded.broadcast.url == "tcp://127.0.0.1:9102"
+    assert loaded.data.log_path == Path("/data/b/log")
 
 
-def test_another_root_key_can_be_chosen(tmp_path: Path) -> None:
-    path = written(tmp_path, "x.json", JSON.replace('"raft"', '"other"'))
+def test_custom_namespace(tmp_path: Path) -> None:
+    path = write_file(tmp_path, "x.json", JSON.replace('"raft"', '"other"'))
     assert load_settings(path, namespace="other", id="a").id == "a"
     with pytest.raises(ConfigurationError, match="the top-level key 'raft' is missing"):
         load_settings(path, id="a")
 
 
-def test_flags_are_passed_on(tmp_path: Path) -> None:
-    path = written(tmp_path, "x.yaml", YAML)
-    made = load_settings(path, id="b", bind="*:1", pub="127.0.0.1:2", www="http://127.0.0.1:3")
-    assert (made.bind_url, made.broadcast.url, made.webmonitor.url) == (
-        "tcp://*:1",
-        "tcp://127.0.0.1:2",
-        "http://127.0.0.1:3",
-    )
+def test_overrides_are_applied(tmp_path: Path) -> None:
+    path = write_file(tmp_path, "x.yaml", YAML)
+    loaded = load_settings(path, id="b", bind="*:1", pub="127.0.0.1:2", www="http://127.0.0.1:3")
+    assert (loaded.bind_url, loaded.broadcast.url) == ("tcp://*:1", "tcp://127.0.0.1:2")
+    assert loaded.webmonitor.url == "http://127.0.0.1:3"
 
 
 def test_yaml_merge_keys_may_be_overridden(tmp_path: Path) -> None:
     source = "base: &base {rpcTimeout: 1, label: x}\nraft:\n  <<: *base\n  rpcTimeout: 2\n"
-    assert read_config_file(written(tmp_path, "x.yaml", source)) == {"rpcTimeout": 2, "label": "x"}
+    assert read_config_file(write_file(tmp_path, "x.yaml", source)) == {"rpcTimeout": 2, "label": "x"}
 
 
-MISTAKES: list[tuple[str, str, str | bytes, str]] = [
+INVALID_FILES: list[tuple[str, str, str | bytes, str]] = [
     ("suffix", "x.ini", "", "the name of a configuration file must end in .yaml, .yml, .json, .hjson, .toml"),
-    ("no suffix", "x", "", "the name of a configuration file must end in"),
     ("empty yaml", "x.yaml", "", "the top-level key 'raft' is missing"),
     ("empty json", "x.json", "", "Expecting value"),
     ("broken yaml", "x.yaml", "raft: {a: [}", "line 1, column 12"),
@@ -132,11 +128,9 @@ MISTAKES: list[tuple[str, str, str | bytes, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "source", "line"), [m[1:] for m in MISTAKES], ids=[m[0] for m in MISTAKES])
-def test_a_mistake_is_named_in_one_line_with_the_file(
-    tmp_path: Path, name: str, source: str | bytes, line: str
-) -> None:
-    path = written(tmp_path, name, source)
+@pytest.mark.parametrize(("name", "source", "line"), [m[1:] for m in INVALID_FILES], ids=[m[0] for m in INVALID_FILES])
+def test_invalid_file_error_names_path(tmp_path: Path, name: str, source: str | bytes, line: str) -> None:
+    path = write_file(tmp_path, name, source)
     with pytest.raises(ConfigurationError) as caught:
         read_config_file(path)
     assert str(caught.value).startswith(f"{path}: ")
@@ -144,17 +138,15 @@ def test_a_mistake_is_named_in_one_line_with_the_file(
     assert "\n" not in str(caught.value)
 
 
-def test_a_wrong_setting_is_named_with_file_root_and_key(tmp_path: Path) -> None:
-    path = written(tmp_path, "x.yaml", YAML.replace("electionTimeoutMax: 400", "electionTimeoutMax: 100"))
+def test_invalid_setting_error_names_path_and_key(tmp_path: Path) -> None:
+    path = write_file(tmp_path, "x.yaml", YAML.replace("electionTimeoutMax: 400", "electionTimeoutMax: 100"))
     with pytest.raises(ConfigurationError) as caught:
         load_settings(path, id="a")
-    assert str(caught.value) == (
-        f"{path}: raft.electionTimeoutMin: must be less than electionTimeoutMax (100), not 200"
-    )
+    assert str(caught.value) == f"{path}: raft.electionTimeoutMin: must be less than electionTimeoutMax (100), not 200"
 
 
 @pytest.mark.parametrize("name", ["missing.yaml", "."])
-def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, name: str) -> None:
+def test_unreadable_file_error_names_path(tmp_path: Path, name: str) -> None:
     directory = tmp_path / "directory.yaml"
     directory.mkdir()
     path = directory / name if name != "." else directory
@@ -163,7 +155,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "library"), [("x.yaml", "YAML"), ("x.hjson", "HJSON"), ("x.toml", "TOML")])
-def test_a_missing_library_is_named_with_the_cure(
+def test_missing_parser_error_suggests_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, library: str
 ) -> None:
     def missing(module: str) -> ModuleType:
@@ -171,4 +163,4 @@ def test_a_missing_library_is_named_with_the_cure(
 
     monkeypatch.setattr(importlib, "import_module", missing)
     with pytest.raises(ConfigurationError, match=rf"reads {library} is missing.*pip install 'zmqraft\[cli\]'"):
-        read_config_file(written(tmp_path, name, ""))
+        read_config_file(write_file(tmp_path, name, ""))

@@ -1,4 +1,4 @@
-"""Recovery of a cluster from one stopped survivor, also if that crashes at any step."""
+"""Recovery of a cluster from one stopped survivor, including crashes at every step."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def disk_with(entries: Sequence[LogEntry] = ENTRIES, *, term: int = 0) -> Simula
     return disk
 
 
-def recovered(fs: FileSystem, peers: Sequence[tuple[str, str]] | None = None) -> Recovery:
+def recover(fs: FileSystem, peers: Sequence[tuple[str, str]] | None = None) -> Recovery:
     recovery = recover_offline(SETTINGS, peers, lambda _: True, fs=fs)
     assert recovery is not None
     return recovery
@@ -92,7 +92,7 @@ def contents(fs: FileSystem, folder: str = "/data") -> dict[str, bytes]:
 
 @dataclass
 class Opened:
-    """What a peer has after its start from these files."""
+    """The state of a peer that has started from these files."""
 
     entries: list[LogEntry]
     configuration: ClusterConfiguration
@@ -110,9 +110,9 @@ def start(fs: FileSystem) -> Opened:
         return Opened(read_all(log), history.current, history.current_index, *stored, raft.role)
 
 
-def test_the_survivor_is_alone_in_a_new_term() -> None:
+def test_survivor_leads_alone_in_new_term() -> None:
     disk = disk_with(term=7)
-    recovery = recovered(disk)
+    recovery = recover(disk)
     assert (recovery.index, recovery.term, recovery.is_new) == (30, 1007, True)
     opened = start(disk.crash())
     assert opened.entries[:-1] == ENTRIES
@@ -120,36 +120,36 @@ def test_the_survivor_is_alone_in_a_new_term() -> None:
     assert (added.index, added.term, added.type) == (30, 1007, EntryType.CONFIG)
     assert (opened.configuration.urls, opened.configuration.is_joint) == (dict(ALONE), False)
     assert (opened.term, opened.voted_for) == (1007, "1")
-    # It leads at once, and keeps all entries in its log.
+    # The survivor becomes the leader immediately.
     assert opened.role is Role.LEADER
     with contextlib.closing(open_state(disk)) as state:
         assert (state.peers, state.peers_index, state.peers_update_request) == (ALONE, 30, added.request_id)
 
 
-def test_what_is_known_before_is_told_before() -> None:
+def test_declined_plan_changes_nothing() -> None:
     disk = disk_with([*ENTRIES, config_entry(30, 4, {"old": urls("1", "2", "3"), "new": urls("1", "4")})])
     with contextlib.closing(StatePersistence.open("/data/state.pers", fs=disk)) as applied:
         applied.update(20)
     plans: list[RecoveryPlan] = []
     before = contents(disk)
     assert recover_offline(SETTINGS, None, lambda plan: bool(plans.append(plan)), fs=disk) is None
-    # Nobody confirmed the plan, so no file has changed.
+    # The plan was declined, so no file has changed.
     assert contents(disk) == before
     (plan,) = plans
     assert plan.before == ClusterConfiguration(tuple(urls("1", "4")), tuple(urls("1", "2", "3")))
     assert plan.after == ClusterConfiguration(tuple(ALONE))
     assert (plan.last_index, plan.last_term, plan.committed, plan.term) == (30, 4, 20, 1004)
     assert plan.files == ("/data/raft.pers", "/data/log/00000/00/00/00000000000018.rlog")
-    recovered(disk)
+    recover(disk)
     assert start(disk).configuration.urls == dict(ALONE)
 
 
 @pytest.mark.parametrize("count", [1, 7, 29])
-def test_a_copy_is_kept_of_all_that_changes(count: int) -> None:
-    """A file is also copied if the new entry begins a new one."""
+def test_backs_up_modified_files(count: int) -> None:
+    """The last file is backed up even if the new entry starts a new file."""
     disk = disk_with(ENTRIES[:count])
     before = contents(disk)
-    recovery = recovered(disk)
+    recovery = recover(disk)
     after = contents(disk)
     changed = {path for path in before if after[path] != before[path]}
     copies = dict(recovery.copies)
@@ -161,29 +161,29 @@ def test_a_copy_is_kept_of_all_that_changes(count: int) -> None:
     assert not [path for path in after if path.endswith(".tmp")]
 
 
-def test_a_copy_is_durable() -> None:
+def test_backup_is_durable() -> None:
     disk = disk_with()
     copy = backup_file(disk, "/data/raft.pers", "/data")
     after = contents(disk.crash())
     assert after[copy] == after["/data/raft.pers"]
 
 
-def test_other_survivors_may_stay() -> None:
+def test_keeps_other_survivors() -> None:
     disk = disk_with()
-    recovered(disk, urls("2", "1"))
+    recover(disk, urls("2", "1"))
     opened = start(disk)
     assert (opened.configuration.urls, opened.role) == (dict(urls("1", "2")), Role.FOLLOWER)
 
 
-def test_what_is_done_is_not_done_again() -> None:
+def test_recovery_is_idempotent() -> None:
     disk = disk_with()
-    recovered(disk)
+    recover(disk)
     before = contents(disk)
 
-    def nobody(plan: RecoveryPlan) -> bool:
-        raise AssertionError("nothing is to be asked")
+    def confirm(plan: RecoveryPlan) -> bool:
+        raise AssertionError("no confirmation is needed")
 
-    assert recover_offline(SETTINGS, ALONE, nobody, fs=disk) == Recovery(30, 1004, False, ())
+    assert recover_offline(SETTINGS, ALONE, confirm, fs=disk) == Recovery(30, 1004, False, ())
     assert contents(disk) == before
 
 
@@ -196,29 +196,29 @@ def test_what_is_done_is_not_done_again() -> None:
         ([], "at least one peer"),
     ],
 )
-def test_a_list_that_cannot_be_meant(peers: list[tuple[str, str]], reason: str) -> None:
+def test_rejects_invalid_members(peers: list[tuple[str, str]], reason: str) -> None:
     disk = disk_with()
     before = contents(disk)
     with pytest.raises(ConfigurationError) as error:
-        recovered(disk, peers)
+        recover(disk, peers)
     assert reason in str(error.value)
     assert contents(disk) == before
 
 
-def test_where_there_is_no_data() -> None:
+def test_rejects_missing_data() -> None:
     disk = SimulatedDisk()
     with pytest.raises(ConfigurationError, match="there is no data of peer '1': /data/"):
-        recovered(disk)
+        recover(disk)
     assert disk.kind("/data") is None
     disk.mkdir("/data")
     open_state(disk).close()
     with pytest.raises(ConfigurationError, match="there is no log at /data/log"):
-        recovered(disk)
+        recover(disk)
     with pytest.raises(ConfigurationError, match="the log at /data/log is empty, so there is nothing to recover"):
-        recovered(disk_with([]))
+        recover(disk_with([]))
 
 
-def test_a_peer_that_joined_and_is_in_no_configuration_file() -> None:
+def test_recovers_joined_peer_absent_from_settings() -> None:
     disk = SimulatedDisk()
     settings = Settings(id="4", peers=PEERS, data=DataSettings("/data"), router_bind="tcp://*:4")
     with contextlib.closing(RaftPersistence.open("/data/raft.pers", peer_id="4", cluster=b"", fs=disk)) as state:
@@ -239,7 +239,7 @@ def test_a_peer_that_joined_and_is_in_no_configuration_file() -> None:
 
 
 @pytest.mark.parametrize("name", ["multifile", "truncated", "compacted", "installed"])
-def test_files_of_zmq_raft(tmp_path: Path, name: str) -> None:
+def test_recovers_zmq_raft_files(tmp_path: Path, name: str) -> None:
     source = Path(__file__).parents[2] / "compat/data"
     shutil.copytree(source / name, tmp_path, dirs_exist_ok=True)
     shutil.copy(source / "raft.pers", tmp_path / "raft.pers")
@@ -256,7 +256,7 @@ def test_files_of_zmq_raft(tmp_path: Path, name: str) -> None:
         assert log.config_indexes()[-1] == recovery.index
 
 
-def test_a_log_that_a_start_has_to_finish_first() -> None:
+def test_rejects_log_with_interrupted_install() -> None:
     """The peer crashed after a leader's snapshot was in place, but before the old log was replaced."""
     disk = disk_with()
     with SnapshotWriter("/data/snap", 50, 9, fs=disk, kept_max=0) as writer:
@@ -264,10 +264,10 @@ def test_a_log_that_a_start_has_to_finish_first() -> None:
         writer.finish().close()
     before = contents(disk)
     with pytest.raises(ConfigurationError, match="interrupted a change of /data/log, which only the peer"):
-        recovered(disk)
+        recover(disk)
     assert contents(disk) == before
     start(disk)
-    assert recovered(disk).index == 51
+    assert recover(disk).index == 51
     assert start(disk).configuration.urls == dict(ALONE)
 
 
@@ -275,7 +275,7 @@ def test_a_log_that_a_start_has_to_finish_first() -> None:
 
 
 @dataclass
-class Told:
+class Progress:
     """The files before the recovery, and whether it has reported success."""
 
     before: dict[str, bytes] = field(default_factory=dict)
@@ -285,97 +285,97 @@ class Told:
 def scenario(count: int, *, torn: bool) -> Scenario:
     """Recover a log with ``count`` entries. If it is ``torn``, the process was killed while it appended more."""
 
-    def prepare(fs: SimulatedDisk, told: Told) -> SimulatedDisk | None:
+    def prepare(fs: SimulatedDisk, progress: Progress) -> SimulatedDisk | None:
         write_data(fs, ENTRIES[:count])
         if torn:
             log = open_log(fs)
             log.append(EntryBatch.from_entries(ENTRIES[count : count + 2]))
             fs = fs.crash(fs.draw(Random(count)))
-        told.before = contents(fs)
+        progress.before = contents(fs)
         return fs if torn else None
 
-    def run(fs: FileSystem, told: Told) -> None:
-        recovered(fs)
-        told.done = True
+    def run(fs: FileSystem, progress: Progress) -> None:
+        recover(fs)
+        progress.done = True
 
-    def check(disk: SimulatedDisk, told: Told) -> None:
-        check_copies(disk, told)
+    def check(disk: SimulatedDisk, progress: Progress) -> None:
+        check_copies(disk, progress)
         opened = start(disk)
         is_new = opened.configuration.urls == dict(ALONE)
-        assert is_new or (not told.done and opened.configuration.urls == dict(urls("1", "2", "3")))
+        assert is_new or (not progress.done and opened.configuration.urls == dict(urls("1", "2", "3")))
         states = [entry for entry in opened.entries if not entry.is_config]
         assert len(states) >= count
         assert states == ENTRIES[: len(states)]
         assert opened.role is (Role.LEADER if is_new else Role.FOLLOWER)
-        if told.done:
+        if progress.done:
             assert (opened.term, opened.voted_for) == (opened.entries[-1].term, "1")
-        # A second attempt completes the recovery, whatever the first one has reached.
-        recovered(disk)
+        # A second attempt completes the recovery, wherever the first one stopped.
+        recover(disk)
         again = start(disk.crash())
         assert again.configuration.urls == dict(ALONE)
         assert again.entries[: len(opened.entries)] == opened.entries
         assert again.role is Role.LEADER
 
-    return prepare, run, Told, check
+    return prepare, run, Progress, check
 
 
-def check_copies(disk: FileSystem, told: Told) -> None:
+def check_copies(disk: FileSystem, progress: Progress) -> None:
     """Check that every file is unchanged or has a copy."""
     after = contents(disk)
     kept = list(after.values())
-    for path, content in told.before.items():
+    for path, content in progress.before.items():
         assert after.get(path) == content or content in kept, path
 
 
 @pytest.mark.parametrize("count", [1, 7, 20])
 @pytest.mark.parametrize("torn", [False, True])
-def test_a_crash_at_any_moment(count: int, torn: bool, seed: int) -> None:
+def test_survives_crash_at_every_step(count: int, torn: bool, seed: int) -> None:
     *_, check = made = scenario(count, torn=torn)
     states = 0
     finished = 0
-    for disk, told in Crashes(made, STATES // 6, seed):
-        check(disk, told)
+    for disk, progress in Crashes(made, STATES // 6, seed):
+        check(disk, progress)
         states += 1
-        finished += told.done
+        finished += progress.done
     assert states > min(30, STATES // 12)
     assert finished
 
 
-def test_a_failure_at_any_call_is_an_error_and_loses_nothing() -> None:
+def test_io_error_at_every_step_loses_nothing() -> None:
     number = 0
     while True:
         probe = ProbeFileSystem(disk := disk_with())
-        told = Told(contents(disk))
+        progress = Progress(contents(disk))
         probe.fail_at = number
         with contextlib.suppress(ZmqRaftError):
-            recovered(probe)
+            recover(probe)
         if not probe.failed:
             break
-        check_copies(disk, told)
+        check_copies(disk, progress)
         assert start(disk).entries[: len(ENTRIES)] == ENTRIES
-        recovered(disk)
+        recover(disk)
         assert start(disk).configuration.urls == dict(ALONE)
         number += 1
     assert number > 20
     assert start(disk).configuration.urls == dict(ALONE)
 
 
-def test_a_restart_forgets_no_request_id_from_the_future() -> None:
+def test_restart_retains_future_request_ids() -> None:
     now = SimulatedDisk().now_seconds()
     entries = [LogEntry(n, 1, EntryType.STATE, new_request_id(now + 890 * n), b"x") for n in range(1, 100)]
     with contextlib.closing(open_log(disk_with(entries))) as log:
         assert (log.requests_forgotten_until, log.find_request(entries[0].request_id)) == (0, 1)
 
 
-def test_a_snapshot_that_refuses_all_request_ids_is_repaired() -> None:
+def test_resets_snapshot_with_future_timestamp() -> None:
     disk = disk_with()
-    index, now = recovered(disk).index, int(disk.now_seconds())
+    index, now = recover(disk).index, int(disk.now_seconds())
     with contextlib.closing(open_log(disk)) as log:
         context = SnapshotContext(ALONE, index, log.packed_requests(index), now + 10**6)
         log.begin_compaction(snapshot := log.begin_snapshot(index, context)([b"state"]))()
         log.compact(snapshot)
-    assert disk.kind(dict(recovered(disk).copies)["/data/snap"]) == "file"
+    assert disk.kind(dict(recover(disk).copies)["/data/snap"]) == "file"
     with contextlib.closing(open_log(disk)) as log:
         assert log.requests_forgotten_until == now - 1
         assert (log.snapshot.context.request_ids, b"".join(log.snapshot.chunks())) == (context.request_ids, b"state")
-    assert not recovered(disk).is_new
+    assert not recover(disk).is_new

@@ -1,8 +1,6 @@
-"""Damaged logs that cannot be repaired. For the others, see `test_repair_processes`."""
+"""Corrupt logs that cannot be repaired. Successful repairs are in `tests/integration/server/test_repair.py`."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 import pytest
 
@@ -10,59 +8,56 @@ from support.virtual_cluster import settings_of
 from zmqraft.api import LogBase
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.repair import open_repaired
+from zmqraft.server.runtime import repair
 from zmqraft.storage import MemoryPersistence
 from zmqraft.storage.recovery.repair import CorruptEntries
 
+CORRUPTION = CorruptionError("corrupt", path="/log/0.rlog", index=7)
 
-def refuse(error: Exception) -> Callable[[Settings], LogBase]:
+
+def try_repair(error: Exception, ids: str = "123", state: MemoryPersistence | None = None) -> None:
+    """Open a log that fails with ``error``, and cancel the repair at the third check."""
+
     def open_log(_: Settings) -> LogBase:
         raise error
 
-    return open_log
+    stopped = iter([False, False, True])
+    repair.open_repaired(settings_of("1", ids), open_log, state or MemoryPersistence(), lambda: next(stopped))
 
 
-DAMAGE = CorruptionError("damaged", path="/log/0.rlog", index=7)
+@pytest.fixture
+def corrupt_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repair, "find_corrupt_entries", lambda _: CorruptEntries("/log/0.rlog", 7, 8))
 
 
-def test_damage_that_others_cannot_help_with_is_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other peers can help only with entries, and only if there are other peers."""
-    for error in (CorruptionError("damaged", path="/snap"), ConfigurationError("something else")):
-        with pytest.raises(type(error)) as caught:
-            open_repaired(settings_of("1", "123"), refuse(error), MemoryPersistence(), lambda: False)
-        assert caught.value is error
-    monkeypatch.setattr(
-        "zmqraft.server.runtime.repair.find_corrupt_entries", lambda _: CorruptEntries("/log/0.rlog", 7, 8)
-    )
-    with pytest.raises(CorruptionError) as alone:
-        open_repaired(settings_of("1", "1"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
-    assert alone.value is DAMAGE
+@pytest.mark.parametrize("error", [CorruptionError("corrupt", path="/snap"), ConfigurationError("something else")])
+def test_propagates_unrepairable_errors(error: Exception) -> None:
+    with pytest.raises(type(error)) as caught:
+        try_repair(error)
+    assert caught.value is error
 
 
-def test_the_members_are_those_of_the_state_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "zmqraft.server.runtime.repair.find_corrupt_entries", lambda _: CorruptEntries("/log/0.rlog", 7, 8)
-    )
-    state = MemoryPersistence()
-    state.update_peers([("1", "tcp://127.0.0.1:8000")], None, None)
-    with pytest.raises(CorruptionError) as caught:
-        open_repaired(settings_of("1", "123"), refuse(DAMAGE), state, lambda: False)
-    assert caught.value is DAMAGE
+@pytest.mark.usefixtures("corrupt_entries")
+def test_repair_requires_other_members() -> None:
+    """The stored configuration takes precedence over the settings."""
+    alone = MemoryPersistence()
+    alone.update_peers([("1", "tcp://127.0.0.1:8000")], None, None)
+    for ids, state in (("1", None), ("123", alone)):
+        with pytest.raises(CorruptionError) as caught:
+            try_repair(CORRUPTION, ids, state)
+        assert caught.value is CORRUPTION
 
 
-def test_a_disk_that_fails_is_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_failure_raises_storage_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: object) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("zmqraft.server.runtime.repair.find_corrupt_entries", fail)
+    monkeypatch.setattr(repair, "find_corrupt_entries", fail)
     with pytest.raises(StorageError, match=r"cannot repair /log/0\.rlog: Input/output error"):
-        open_repaired(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: False)
+        try_repair(CORRUPTION)
 
 
-def test_it_can_be_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "zmqraft.server.runtime.repair.find_corrupt_entries", lambda _: CorruptEntries("/log/0.rlog", 7, 8)
-    )
-    asked = iter([False, False, True])
+@pytest.mark.usefixtures("corrupt_entries")
+def test_repair_can_be_cancelled() -> None:
     with pytest.raises(ClosedError, match="was stopped before its log was repaired"):
-        open_repaired(settings_of("1", "123"), refuse(DAMAGE), MemoryPersistence(), lambda: next(asked))
+        try_repair(CORRUPTION)

@@ -165,7 +165,7 @@ def _suggestion(key: str, known: Iterable[str]) -> str:
     """Suggest a similar known name, ignoring case and separators, or list all known names."""
     spellings = {_normalize(name): name for name in known}
     close = difflib.get_close_matches(_normalize(key), spellings, n=1)
-    return f"; did you mean {spellings[close[0]]}?" if close else f"; the settings here are {', '.join(sorted(known))}"
+    return f"; did you mean {spellings[close[0]]}?" if close else f"; the valid settings are {', '.join(sorted(known))}"
 
 
 def _normalize(key: str) -> str:

@@ -153,7 +153,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         # other only through this list: updating the stored one would require a leader.
         address = split_key(own.url)[0]
         logger.warning(
-            "%s starts at %s, as in its configuration file, but the cluster knows it at %s. If it has moved, tell the "
+            "%s starts at %s, as in its configuration file, but its stored address is %s. If it has moved, update the "
             "cluster: zmqraft member update -c FILE. If the file is outdated, correct it, and restart the peer",
             own.id,
             address,

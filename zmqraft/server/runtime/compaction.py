@@ -248,7 +248,7 @@ class Compactor:
         # Probe the members even if no snapshot is deferred, so that the result is available when needed.
         self._engine.zmq_raft_members()
         if self._is_unsupported:
-            return "the state machine does not take snapshots"
+            return "the state machine does not support snapshots"
         return None if self._deferred is None else self._deferral_reason(self._deferred.index)
 
     def _deferral_reason(self, index: int) -> str | None:
@@ -259,7 +259,7 @@ class Compactor:
             return f"{' and '.join(behind)} must read the entries up to {index} first"
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
-            return f"the request ids up to entry {index} must be forgotten first, because {names} may run zmq-raft"
+            return f"the request ids up to entry {index} must expire first, because {names} may run zmq-raft"
         return None
 
     def _lagging_consumers(self, index: int) -> list[str]:

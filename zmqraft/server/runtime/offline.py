@@ -237,7 +237,7 @@ def _find_entry(log: FileLog, index: int) -> LogEntry:
     if index > log.last_index:
         raise ConfigurationError(
             f"entry {index} is not in the log at {log.path}, which ends with entry {log.last_index}. If other peers "
-            "fail on it, let them skip it and start all peers: this one gets the entry, fails, and can then skip it too"
+            "fail on it, skip it there and start all peers: this one will receive the entry and fail; then skip it here"
         )
     if index <= log.snapshot.index:
         raise ConfigurationError(

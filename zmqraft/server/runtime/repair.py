@@ -188,7 +188,7 @@ class _Repair:
         own_index, _, _ = SnapshotFile.peek(path)
         if chunk.index <= own_index:
             raise CorruptionError(
-                f"{error}; the leader cannot help, because its snapshot (index {chunk.index}) is not newer",
+                f"{error}; cannot repair it, because the leader's snapshot (index {chunk.index}) is not newer",
                 path=error.path,
                 offset=error.offset,
                 index=error.index,

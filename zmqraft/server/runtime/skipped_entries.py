@@ -51,7 +51,7 @@ class SkippedEntries:
             raise StorageError(f"cannot read {path}: {describe(error)}") from error
         except (ValueError, TypeError, KeyError) as error:
             raise CorruptionError(
-                f"{path} is damaged: replace it with that of another peer, or delete it if no other peer has one",
+                f"{path} is corrupt: replace it with that of another peer, or delete it if no other peer has one",
                 path=str(path),
             ) from error
 
@@ -146,7 +146,7 @@ class GuardedStateMachine(StateMachineBase):
         failure = f"the state machine failed on {describe_entry(entry)}: {reason}"
         text = f"{failure}. If this happens at every start, correct the state machine"
         if not entry.is_state:
-            return f"{text}: it gets entries of all types, and entries of this type cannot be skipped"
+            return f"{text}: it receives entries of all types, and entries of this type cannot be skipped"
         command = f"zmqraft data skip {shlex.quote(str(self._directory))} {entry.index}"
         return (
             f"{text}, or skip the entry on all peers: stop them, run `{command}` and the same for the data directory "

@@ -146,7 +146,7 @@ class Access:
             return "the key of this client was removed from the authorized keys"
         role, name = self.roles[key]
         needed = role_for(message_type, frame_count).name.lower()
-        return f"the key {name or key} has the role {role.name.lower()}, and this needs the role {needed}"
+        return f"the key {name or key} has the role {role.name.lower()}, but this request requires the role {needed}"
 
 
 def exposed_files(settings: Settings) -> dict[str, str]:
