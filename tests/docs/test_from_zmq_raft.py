@@ -8,6 +8,7 @@ import keyword
 import pkgutil
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,9 @@ from support.command import printed
 from support.zmq_raft_page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions
 from zmqraft.client.io.base import ClientBase
+from zmqraft.common import StateMachineWriter
+from zmqraft.errors import OutOfOrderError
+from zmqraft.testing.entries import batch_of, make_entry
 
 TABLES = read_tables()
 SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in Path(zmqraft.__file__).parent.rglob("*.py"))
@@ -29,6 +33,33 @@ def members(target: object) -> set[str]:
     if isinstance(target, type) and issubclass(target, ClientBase):
         names.update(dir(ClientOptions))
     return names
+
+
+#: Every name in the README of zmq-raft, in any of its versions.
+README_NAMES = {
+    "api": "PersistenceBase StateMachineBase",
+    "client": "ZmqProtocolSocket ZmqRaftClient ZmqRaftPeerClient ZmqRaftPeerSub ZmqRaftSubscriber ZmqSocketBase",
+    "common": "ClusterConfiguration FilePersistence IndexFile LogEntry ReadyEmitter SnapshotChunk SnapshotFile "
+    "StateMachineWriter constants",
+    "protocol": "FramesProtocol Protocols",
+    "server": "BroadcastStateMachine FileLog RaftPersistence RpcSocket ZmqRaft ZmqRpcSocket builder",
+    "utils": "fsutil helpers id",
+}
+
+
+@pytest.mark.parametrize("package", README_NAMES)
+def test_readme_names_import_from_the_same_place(package: str) -> None:
+    exec(f"from zmqraft.{package} import {', '.join(README_NAMES[package].split())}", {})
+
+
+def test_state_machine_writer_skips_duplicates_and_rejects_gaps() -> None:
+    machine = Mock(last_applied=2)
+    writer = StateMachineWriter(machine)
+    writer.write(batch_of(make_entry(1), make_entry(2)), 1)
+    writer.write(batch_of(make_entry(2), make_entry(3)), 1)
+    machine.apply_entries.assert_called_once_with(batch_of(make_entry(3)), 1)
+    with pytest.raises(OutOfOrderError):
+        writer.write(batch_of(make_entry(4)), 1)
 
 
 def test_the_page_has_tables() -> None:

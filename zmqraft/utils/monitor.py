@@ -1,4 +1,4 @@
-"""A look at all peers of a cluster, whichever of them leads."""
+"""Queries the state of individual peers, leaders and followers alike."""
 
 from __future__ import annotations
 
@@ -15,27 +15,33 @@ from zmqraft.protocol import Protocols
 
 __all__ = ["NO_RESPONSE", "PeerResponse", "query_peers"]
 
-#: The error of a peer that has not answered in time.
+#: `PeerResponse.error` after a timeout.
 NO_RESPONSE = "no response"
 
 
 @dataclass(frozen=True)
 class PeerResponse:
-    """What a peer says about itself. If it does not answer, ``error`` says why, and the rest is None."""
+    """The state that one peer reports.
+
+    Attributes:
+        config: Its members and its leader. None after an error.
+        log: Its log indexes. None after an error.
+        error: Why the query failed, or "".
+        problem: After a timeout, the last failure of the connection, if any.
+        status: See docs/monitoring.md, "Status". None for a zmq-raft peer, or if it was not requested.
+        ahead_s: Offset of its wall clock from the local one, in seconds. 0 if within the round-trip time.
+    """
 
     config: ClusterInfo | None = None
     log: LogInfo | None = None
     error: str = ""
-    #: If the peer has not answered in time: why, as far as the connection tells.
     problem: str | None = None
-    #: See docs/monitoring.md, "Status". None if the peer runs zmq-raft, or if nobody has asked for it.
     status: Mapping[str, Any] | None = None
-    #: How far the peer's clock is ahead of the one here, in seconds. 0 if the question took longer than the difference.
     ahead_s: float = 0.0
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the peer's cluster. None if the peer runs zmq-raft, or if nobody has asked for the status."""
+        """The cluster id from `status`, or None."""
         return None if self.status is None else self.status["clusterId"]
 
 
@@ -47,26 +53,37 @@ def query_peers(
     keys: str | Path | None = None,
     with_status: bool = False,
 ) -> dict[str, PeerResponse]:
-    """Return the answer of each peer, by url. All are asked at the same time, and each request has ``timeout``.
+    """Query peers concurrently.
 
-    Raises ConfigurationError if a url is wrong.
+    Args:
+        urls: The peers, as ``tcp://host:port``.
+        secret: The cluster's secret.
+        timeout: Timeout of each request, in seconds.
+        keys: Path of the key file, if the cluster uses keys.
+        with_status: Whether to request `PeerResponse.status`, too.
+
+    Returns:
+        The response of each peer, by URL. A failed query is reported in `PeerResponse.error`.
+
+    Raises:
+        ConfigurationError: A URL is invalid.
     """
 
-    def ask_status(peer: ZmqRaftPeerClient) -> tuple[Mapping[str, Any] | None, float]:
-        # A peer of zmq-raft names no cluster, and would not answer the other question.
+    def query_status(peer: ZmqRaftPeerClient) -> tuple[Mapping[str, Any] | None, float]:
+        # zmq-raft peers report no cluster id, and would ignore the status request.
         _, _, _, cluster_id, *_ = peer.request(Protocols.REQUEST_CONFIGURATION, False)
         if cluster_id is None:
             return None, 0.0
-        asked_at = time.time()
+        sent_at = time.time()
         (status,) = peer.request(Protocols.PEER_STATUS)
         clock = status["clock"]
-        return status, max(clock - time.time(), 0.0) + min(clock - asked_at, 0.0)
+        return status, max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
 
-    def ask(url: str) -> PeerResponse:
+    def query(url: str) -> PeerResponse:
         with ZmqRaftPeerClient(url, secret=secret, keys=keys, timeout=timeout) as peer:
             try:
                 config, log = peer.request_config(), peer.request_log_info()
-                status, ahead_s = ask_status(peer) if with_status else (None, 0.0)
+                status, ahead_s = query_status(peer) if with_status else (None, 0.0)
                 return PeerResponse(config, log, status=status, ahead_s=ahead_s)
             except RequestTimeoutError as error:
                 return PeerResponse(error=NO_RESPONSE, problem=error.problem)
@@ -75,4 +92,4 @@ def query_peers(
 
     urls = [urls] if isinstance(urls, str) else list(urls)
     with ThreadPoolExecutor(len(urls) or 1) as executor:
-        return dict(zip(urls, executor.map(ask, urls), strict=True))
+        return dict(zip(urls, executor.map(query, urls), strict=True))
