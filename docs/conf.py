@@ -1,121 +1,98 @@
-"""The documentation site. Build it with `pip install '.[docs]'` and this command, which fails if a link is broken:
+"""Sphinx configuration. Build the site with `pip install '.[docs]'` and this command, which fails on a broken link:
 
     sphinx-build -q -W --keep-going -c docs . site
 
-Add `-b linkcheck` to check the links to other sites, too. The pages are plain Markdown, and the site has the same
-directories as the repository, so links work in both. The list in the README under "Documentation" is also the menu of
-the site and its llms.txt. Next to each page, the site has it as Markdown.
+Add `-b linkcheck` to check external links, too. The site mirrors the repository's directories, so relative links work
+in both. The README's "Documentation" list is the source of the site's menu and of llms.txt.
 """
 
 from __future__ import annotations
 
-import inspect
+import os
 import re
 import shutil
 import sys
-import textwrap
-from collections.abc import Iterator, Sequence
-from dataclasses import is_dataclass
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any
 
+from docutils.nodes import Element
+from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
+from sphinx.util.nodes import make_refnode
 
 ROOT = Path(__file__).parents[1]
 # An installed zmqraft comes first.
 sys.path.append(str(ROOT))
+# The docstrings and the Python source are in the pure-Python fallbacks.
+os.environ |= {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
 
 project = "zmqraft"
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx.ext.viewcode"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "tests/README.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/*.rst", "tests/README.md"]
 exclude_patterns = [".*", "build", "dist", "site", "node_modules"]
 myst_heading_anchors = 4
+default_role = "py:obj"
+autodoc_default_options = {"members": True, "inherited-members": "object, tuple, int, str, Enum, IntEnum, StrEnum"}
+autodoc_member_order = "bysource"
+autodoc_preserve_defaults = True
+python_use_unqualified_type_names = True
+python_maximum_signature_line_length = 88
+napoleon_use_ivar = True
+toc_object_entries_show_parents = "hide"
 html_theme = "furo"
 html_title = "zmqraft"
 html_copy_source = False
-html_search_scorer = str(ROOT / "docs/search.js")
 html_theme_options = {"top_of_page_buttons": ["view"]}
 pygments_dark_style = "github-dark"
 
 #: A group of pages in the README, and a page in it.
 _GROUP = re.compile(r"^\*\*(.+)\*\*\n\n((?:[-] .+\n)+)", re.MULTILINE)
-_PAGE = re.compile(r"^- \[(.+?)\]\((.+?)\.md\)(.*(?:\n  .+)*)", re.MULTILINE)
-#: A line in docs/reference.md that the site replaces by the documentation of what it names.
-_NAME = re.compile(r"^- \[`([\w.]+)`\]\(.+\)$", re.MULTILINE)
+_PAGE = re.compile(r"^- \[(.+?)\]\((.+?)\.(md|rst)\)(.*(?:\n  .+)*)", re.MULTILINE)
 
 
 def prepare(app: Sphinx, name: str, source: list[str]) -> None:
-    """Complete the text of a page, and write it to the site as Markdown."""
+    """Copy the Markdown of a page to the site. For the README, also generate the menu and llms.txt."""
     text = source[0]
-    if name == "docs/reference":
-        names = _NAME.findall(text)
-        text = _NAME.sub(lambda match: "\n".join(describe(match[1], names)), text)
+    if app.env.doc2path(name).suffix != ".md":
+        return
     copy = Path(app.outdir, f"{name}.md")
     copy.parent.mkdir(parents=True, exist_ok=True)
     copy.write_text(text, encoding="utf-8")
     if name == root_doc:
         groups = [(title, _PAGE.findall(pages)) for title, pages in _GROUP.findall(text)]
         for title, pages in groups:
-            entries = "\n".join(f"{page} <{path}>" for page, path, _ in pages)
+            entries = "\n".join(f"{page} <{path}>" for page, path, *_ in pages)
             text += f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n{entries}\n```\n"
         summary = text.split("\n\n")[1].replace("\n", " ")
         lines = [f"# {project}", "", f"> {summary}"]
         for title, pages in groups:
             lines += ["", f"## {title}", ""]
-            lines += [f"- [{page}]({path}.md){about.replace(chr(10) + ' ', '')}" for page, path, about in pages]
+            for page, path, suffix, about in pages:
+                lines.append(f"- [{page}]({path}.{suffix.replace('rst', 'html')})" + about.replace("\n ", ""))
         Path(app.outdir, "llms.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
     source[0] = text
 
 
-def describe(name: str, documented: Sequence[str]) -> Iterator[str]:
-    """Yield the documentation of a class or function as Markdown, without what other classes on the page have, too."""
-    target = resolve_name(name)
-    yield f"### {name.removeprefix('zmqraft.')}\n"
-    yield from docstring(target)
-    if not isinstance(target, type) or issubclass(target, Exception):
-        return
-    if is_dataclass(target):
-        fields = re.search(r'"""\n\n(    .*?)\n\n    (?:def|@)', inspect.getsource(target), re.DOTALL)
-        assert fields is not None
-        yield f"```python\n{textwrap.dedent(fields[1])}\n```\n"
-    elif inspect.getdoc(target.__init__) != inspect.getdoc(object.__init__):
-        yield from docstring(target.__init__, target.__name__)
-    others = (other for each in documented if isinstance(other := resolve_name(each), type) and other is not target)
-    known = {member for other in others if issubclass(target, other) for member in dir(other)}
-    for base in reversed(target.__mro__):
-        for member in vars(base) if base.__module__.startswith("zmqraft") else ():
-            if not member.startswith("_") and member not in known and inspect.getdoc(getattr(target, member)):
-                known.add(member)
-                yield f"#### {target.__name__}.{member}\n"
-                yield from docstring(inspect.getattr_static(target, member))
-
-
-def docstring(target: Any, class_name: str = "") -> Iterator[str]:
-    """Yield how a function is called, as it is written in the source, and the docstring as Markdown."""
-    function = inspect.unwrap(getattr(target, "__func__", target))
-    if inspect.isfunction(function):
-        text = textwrap.dedent(inspect.getsource(function))
-        source = re.search(r"^(?:async )?def .+?:$", text, re.DOTALL | re.MULTILINE)
-        assert source is not None
-        call = re.sub(r"(?<=\()(\s*)self(?:, |,\s*|(?=\)))", r"\1", source[0][:-1], count=1)
-        if class_name:
-            call = call.replace("def __init__", class_name).removesuffix(" -> None")
-        yield f"```python\n{call}\n```\n"
-    text = (inspect.getdoc(target) or "").replace("``", "`")
-    # The docstrings are reStructuredText, in which an indented block after two colons is code.
-    yield re.sub(r"::\n\n((?:    .*\n?|\n)+)", r":\n\n```python\n\1\n```\n", text) + "\n"
+def resolve_short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: Element) -> Element | None:
+    """Link a name such as `EntryBatch`, which a docstring uses without its module, to the first match."""
+    if node.get("refdomain") != "py":
+        return None
+    name = node["reftarget"].rpartition(".")[2] if node["reftarget"].startswith("zmqraft.") else node["reftarget"]
+    for _, entry in env.domains.python_domain.find_obj(env, "", "", name, None, 1) if name[:1].isupper() else ():
+        return make_refnode(app.builder, node["refdoc"], entry.docname, entry.node_id, text)
+    return None
 
 
 def link_markdown(app: Sphinx, page: str, template: str, context: dict[str, Any], doctree: object) -> None:
-    """Let the button at the top of each page lead to its Markdown."""
-    if doctree is not None:
+    """Link the "view source" button of a page to its Markdown."""
+    if Path(app.outdir, f"{page}.md").exists():
         context["theme_source_view_link"] = f"{Path(page).name}.md"
 
 
 def finish(app: Sphinx, error: Exception | None) -> None:
-    """Add the start page under its usual name, and the pictures that the Markdown refers to."""
+    """Add index.html, and the images that the Markdown copies link to."""
     if error is None and app.builder.name == "html":
         shutil.copy(Path(app.outdir, f"{root_doc}.html"), Path(app.outdir, "index.html"))
         for picture in Path(__file__).parent.glob("*.svg"):
@@ -124,5 +101,6 @@ def finish(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> None:
     app.connect("source-read", prepare)
+    app.connect("missing-reference", resolve_short_name)
     app.connect("html-page-context", link_markdown)
     app.connect("build-finished", finish)

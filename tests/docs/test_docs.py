@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
 import json
-import pkgutil
 import re
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
@@ -12,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-import zmqraft
 from zmqraft.protocol import FramesProtocol, Protocols
 from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.config.validation import camel_case
@@ -79,16 +76,6 @@ def test_files_and_names_exist(page: Path) -> None:
     for owner, name in re.findall(r"^([A-Z]\w+)\.(\w+)$", "\n".join(code), re.MULTILINE):
         assert owner in classes
         assert name in members
-
-
-def test_the_reference_is_complete() -> None:
-    """Each name leads to its source. The site shows its docstrings instead."""
-    text = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
-    names = dict(re.findall(r"^- \[`([\w.]+)`\]\(\.\./(.+)\)$", text, re.MULTILINE))
-    assert {f"zmqraft.{name}" for name in zmqraft.__all__} <= names.keys()
-    for name, path in names.items():
-        target = inspect.unwrap(pkgutil.resolve_name(name))
-        assert Path(str(inspect.getsourcefile(target))).as_posix().endswith(path), name
 
 
 def test_every_message_is_described() -> None:
