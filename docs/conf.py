@@ -34,11 +34,13 @@ include_patterns = ["*.md", "docs/*.md", "docs/*.rst", "tests/README.md"]
 exclude_patterns = [".*", "build", "dist", "site", "node_modules"]
 myst_heading_anchors = 4
 default_role = "py:obj"
-autodoc_default_options = {"members": True, "inherited-members": "object, tuple, int, str, Enum, IntEnum, StrEnum"}
+autodoc_default_options = {"inherited-members": "object, tuple, int, str, Enum, IntEnum, StrEnum"}
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 python_use_unqualified_type_names = True
 python_maximum_signature_line_length = 88
+# Blocking and asyncio classes share their names. An ambiguous annotation links to the first one on the page.
+suppress_warnings = ["ref.python"]
 napoleon_use_ivar = True
 toc_object_entries_show_parents = "hide"
 html_theme = "furo"
