@@ -1,5 +1,5 @@
 # cython: language_level=3
-"""Compiled shortcuts for the common messages (docs/design.md, "Follow one update").
+"""Compiled shortcuts for the common messages (docs/design.md, "Write path").
 
 Each function is equivalent to the engine's general code, takes fewer steps, and defers every unusual case to it. The
 pure-Python fallback is _fast_path.py. Import these functions from `zmqraft.server.engine.fast_path`.

@@ -1,4 +1,4 @@
-"""Chooses between the compiled modules and their pure twins (docs/design.md, "Twins").
+"""Chooses between the compiled modules and their pure twins (docs/design.md, "Compiled modules").
 
 A process uses all compiled modules or none, never a mixture. So a module that has a twin imports it like this::
 

@@ -105,7 +105,7 @@ class TestFailover:
 
 
 class TestBatching:
-    """The Updates extension; see docs/protocol.md, "Many updates in one message"."""
+    """The Updates extension; see docs/protocol.md, "Batched updates"."""
 
     def test_concurrent_updates_are_batched(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:

@@ -183,7 +183,7 @@ def test_first_election_timeout_is_longer() -> None:
 
 
 def test_startup_raises_term_to_log_term_and_clears_vote() -> None:
-    """See docs/protocol.md, "On start", and docs/faults.md, row W27."""
+    """See docs/protocol.md, "Startup", and docs/faults.md, row W27."""
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(1, 4, term=4)
     cluster.peers["1"].persistence = type(cluster.peers["1"].persistence)()

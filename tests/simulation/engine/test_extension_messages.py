@@ -72,7 +72,7 @@ class TestPipelining:
         assert [len(peer.applied) for peer in cluster.peers.values()] == [6, 6, 6]
 
     def test_window_is_one_append_for_zmq_raft(self) -> None:
-        """zmq-raft supports only one outstanding request (docs/protocol.md, "Followers of zmq-raft")."""
+        """zmq-raft supports only one outstanding request (docs/protocol.md, "zmq-raft followers")."""
         cluster, (leader, *_) = settled(delay=0.01, zmq_raft=True)
         del cluster.sent[:]
         for number in range(4):
@@ -239,7 +239,7 @@ def test_heartbeat_replies_need_no_iteration() -> None:
 def test_commit_index_for_zmq_raft_is_capped_at_prev_index() -> None:
     """A zmq-raft follower stops if an append with a higher commit index is retransmitted over a new connection.
 
-    See docs/protocol.md, "Followers of zmq-raft".
+    See docs/protocol.md, "zmq-raft followers".
     """
     cluster, (_, behind, _) = started(zmq_raft=True)
     cluster.crash(behind.id)

@@ -34,7 +34,7 @@ def appends(cluster: VirtualCluster) -> list[list[int]]:
 
 
 def test_append_size_limit_for_zmq_raft() -> None:
-    """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Between peers")."""
+    """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Peer RPCs")."""
     cluster, (leader, *_) = started(zmq_raft=True)
     cluster.commit(b"first")
     del cluster.sent[:]
@@ -140,7 +140,7 @@ def test_silence_resets_capabilities() -> None:
 def test_probes_with_single_entries() -> None:
     """The next index starts at the end of the leader's log and goes back (section 5.3).
 
-    See docs/protocol.md, "Between peers".
+    See docs/protocol.md, "Peer RPCs".
     """
     cluster, (leader, *_) = started()
     others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
@@ -162,7 +162,7 @@ class TestFollower:
     """The rules for receivers of AppendEntries in figure 2, message by message."""
 
     def test_duplicate_gets_cached_reply(self) -> None:
-        """The same identity and message id mean the same message (docs/protocol.md, "Between peers")."""
+        """The same identity and message id mean the same message (docs/protocol.md, "Peer RPCs")."""
         follower = Follower(1)
         first = append(1, 1, 1, 0, entry(2, 1, b"first"))
         assert follower.send(first, 7) == (1, True, None, None)
@@ -304,7 +304,7 @@ class TestLeader:
 
 
 class TestLinks:
-    """An unacknowledged request is retransmitted with the same id (docs/protocol.md, "Between peers")."""
+    """An unacknowledged request is retransmitted with the same id (docs/protocol.md, "Peer RPCs")."""
 
     def test_retransmits_same_message(self) -> None:
         cluster, (leader, other) = started(2)

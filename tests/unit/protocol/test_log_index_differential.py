@@ -1,4 +1,4 @@
-"""Both twins of `log_index` do the same with random operations and hostile values (docs/design.md, "Twins")."""
+"""Differential tests of the compiled log index and its fallback (docs/design.md, "Compiled modules")."""
 
 from __future__ import annotations
 

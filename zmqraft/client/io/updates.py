@@ -1,4 +1,4 @@
-"""Batches concurrent updates into one message. See docs/protocol.md, "Many updates in one message"."""
+"""Batches concurrent updates into one message. See docs/protocol.md, "Batched updates"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fast path: loop iterations that skip every step except replication (docs/design.md, "Follow one update").
+"""The fast path: loop iterations that skip every step except replication (docs/design.md, "Write path").
 
 In a stable cluster, only updates, entries and acknowledgments arrive, so most steps of a full iteration have nothing to
 do. Each full iteration therefore enables the fast path for a limited time, and any unusual event suspends it until the

@@ -1,6 +1,6 @@
 """Recovery of the Raft core from a peer's durable state at startup.
 
-See docs/protocol.md, "On start". Where the state file and the log disagree, the log takes precedence.
+See docs/protocol.md, "Startup". Where the state file and the log disagree, the log takes precedence.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The link to one other peer (docs/protocol.md, "Between peers").
+"""The link to one other peer (docs/protocol.md, "Peer RPCs").
 
 Sending never blocks: a message that cannot be sent immediately is dropped or queued. The engine tracks the requests in
 flight and retransmits them.

@@ -1,7 +1,7 @@
 """Handles RPCs from other peers: RequestVote, AppendEntries, InstallSnapshot and the zmqraft extensions.
 
 Every value is validated here before it reaches the Raft core. So a contradiction found by the core means a violated
-invariant, not a malformed message. See docs/protocol.md, "Between peers".
+invariant, not a malformed message. See docs/protocol.md, "Peer RPCs".
 """
 
 from __future__ import annotations
@@ -274,7 +274,7 @@ class InboundRpcs:
         """Reject a request whose term is far ahead, but advance the local term by one bounded step.
 
         This peer still converges on the cluster's term, because pre-vote responses carry it. See docs/protocol.md,
-        "Terms".
+        "Term overflow".
         """
         term_max = self._raft.current_term + constants.TERM_STEP_MAX
         if term > term_max:

@@ -7,7 +7,7 @@ An overdue response usually means a slow link or disk, and a retry would add to 
 pinged instead, and a request is retransmitted only once it is known to be lost. zmq-raft peers get retries with
 backoff.
 
-See docs/protocol.md, "Between peers". `InboundRpcs` is the receiving side.
+See docs/protocol.md, "Peer RPCs". `InboundRpcs` is the receiving side.
 """
 
 from __future__ import annotations

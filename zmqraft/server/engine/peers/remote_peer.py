@@ -39,7 +39,7 @@ _QUERY_DELAY_MAX = 60.0
 
 
 class RemotePeer:
-    """Another peer and the outstanding requests to it (docs/protocol.md, "Between peers"). Times are in seconds.
+    """Another peer and the outstanding requests to it (docs/protocol.md, "Peer RPCs"). Times are in seconds.
 
     A reply counts only if its id matches an outstanding request, so late replies are dropped. Requests arrive in order
     or not at all, so a reply also acknowledges all earlier requests.
