@@ -21,16 +21,8 @@ from zmqraft.server.config.settings import PeerAddress, Settings, settings_for_c
 NAMESPACE_DEFAULT = "raft"
 
 
-def load_settings(
-    path: str | Path,
-    *,
-    namespace: str = NAMESPACE_DEFAULT,
-    id: str | None = None,
-    bind: str | None = None,
-    pub: str | None = None,
-    www: str | None = None,
-) -> Settings:
-    """Load the settings of one peer from a file. See `Settings.from_mapping` for the overrides.
+def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **overrides: str | None) -> Settings:
+    """Load the settings of one peer from a file. ``overrides`` are passed to `Settings.from_mapping`.
 
     Returns:
         The validated settings.
@@ -39,7 +31,7 @@ def load_settings(
         ConfigurationError: The file is unreadable or invalid. The message gives the file, key path and value.
     """
     with _error_context(path, namespace) as mapping:
-        return Settings.from_mapping(mapping, id=id, bind=bind, pub=pub, www=www)
+        return Settings.from_mapping(mapping, **overrides)
 
 
 def load_for_clients(

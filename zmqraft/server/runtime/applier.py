@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any
 
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -56,7 +55,7 @@ class Applier:
         local_updates: LocalUpdates,
         last_index: int,
         on_applied: Callable[[int], None],
-        on_error: Callable[[BaseException], None] | None = None,
+        on_error: Callable[[BaseException], None] = lambda error: None,
         thread_name: str = "",
     ) -> None:
         self._state_machine = state_machine
@@ -97,16 +96,11 @@ class Applier:
         if self._thread is None:
             step(*arguments)
         else:
-            self._thread.submit(partial(self._run_unless_failed, step, *arguments), on_error=self._fail)
-
-    def _run_unless_failed(self, step: Callable[..., None], *arguments: Any) -> None:
-        if not self._has_failed:
-            step(*arguments)
+            self._thread.submit(lambda: None if self._has_failed else step(*arguments), on_error=self._fail)
 
     def _fail(self, error: BaseException) -> None:
         self._has_failed = True
-        if self._on_error is not None:
-            self._on_error(error)
+        self._on_error(error)
 
     def _apply(self, batch: EntryBatch, term: int) -> None:
         began = time.perf_counter()

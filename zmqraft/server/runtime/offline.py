@@ -32,7 +32,7 @@ from zmqraft.server.runtime.builder import open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
-from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.fs.rotation import backup_file
 from zmqraft.storage.log.directory import LogDirectory
@@ -46,11 +46,9 @@ _TERM_MARGIN = 1000
 
 def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
     """Raise ConfigurationError if there is no log, since opening it would create one."""
-    try:
+    with wrap_os_errors(f"read {data.log_path}"):
         if not LogDirectory(fs, str(data.log_path)).index_files():
             raise ConfigurationError(f"there is no log at {data.log_path}; check the data directory of the peer")
-    except OSError as error:
-        raise StorageError(f"cannot read {data.log_path}: {describe(error)}") from error
 
 
 def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> int:
@@ -196,10 +194,8 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     view = machine.snapshot()
     if view is None:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
-    members, members_index = configuration_at(index, log, (configuration, at))
-    context = SnapshotContext(
-        members.to_value(), members_index, log.packed_requests(index), log.requests_forgotten_until
-    )
+    members, at = configuration_at(index, log, (configuration, at))
+    context = SnapshotContext(members.to_value(), at, log.packed_requests(index), log.requests_forgotten_until)
     snapshot = log.begin_snapshot(index, context)(rechunk(view))
     log.sync()
     log.begin_compaction(snapshot)()
@@ -426,7 +422,5 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) ->
 def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     """Back up a file. Backups of log files go beside the log directory, which must contain nothing else."""
     folder, log_path = PurePath(path).parent, settings.data.log_path
-    try:
+    with wrap_os_errors(f"copy {path}, so nothing was changed"):
         return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))
-    except OSError as error:
-        raise StorageError(f"cannot copy {path}, so nothing was changed: {describe(error)}") from error

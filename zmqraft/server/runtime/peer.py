@@ -46,8 +46,6 @@ from zmqraft.server.transport.sockets import PeerSockets
 from zmqraft.server.transport.tracking import prepare_tracking, send_tracked
 from zmqraft.storage import OS_FILE_SYSTEM
 
-__all__ = ["PeerProperties", "ZmqRaft"]
-
 logger = logging.getLogger(__name__)
 
 #: How long a clean shutdown waits for the last replies to be sent.

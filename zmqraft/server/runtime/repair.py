@@ -22,14 +22,14 @@ from zmqraft.api import LogBase, PeersValue, PersistenceBase, SnapshotContext
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import ClosedError, CorruptionError, OutOfOrderError, StorageError
+from zmqraft.errors import ClosedError, CorruptionError, OutOfOrderError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
-from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries, term_on_disk
 
 logger = logging.getLogger(__name__)
@@ -68,14 +68,12 @@ def open_repaired(
         try:
             return open_log(settings)
         except CorruptionError as error:
-            try:
+            with wrap_os_errors(f"repair {error.path}"):
                 damage = find_corrupt_entries(error)
                 if damage is None or not others:
                     raise
                 logger.error("%s: %s", settings.id, error)
                 _Repair(settings, state, others, damage, error).run(stopped)
-            except OSError as problem:
-                raise StorageError(f"cannot repair {error.path}: {describe(problem)}") from problem
 
 
 @dataclass
@@ -184,9 +182,8 @@ class _Repair:
         """
         if self._writer is not None:
             self._writer.abort()
-        error, path = self._error, self._settings.data.snapshot_path
-        own_index, _, _ = SnapshotFile.peek(path)
-        if chunk.index <= own_index:
+        error = self._error
+        if chunk.index <= SnapshotFile.peek(self._settings.data.snapshot_path)[0]:
             raise CorruptionError(
                 f"{error}; cannot repair it, because the leader's snapshot (index {chunk.index}) is not newer",
                 path=error.path,

@@ -20,7 +20,7 @@ from zmqraft.errors import CorruptionError, PeerFailedError, StorageError, shown
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.storage import OS_FILE_SYSTEM
-from zmqraft.storage.fs.failure import describe
+from zmqraft.storage.fs.failure import describe, wrap_os_errors
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class SkippedEntries:
         """Replace the file atomically and durably, or raise StorageError."""
         content = json.dumps({"skipped": sorted(self.terms.items()), "suspects": self.suspects}).encode()
         temporary = f"{self.path}{TEMPORARY_SUFFIX}"
-        try:
+        with wrap_os_errors(f"write {self.path}"):
             handle = OS_FILE_SYSTEM.open(temporary, write=True, truncate=True)
             try:
                 OS_FILE_SYSTEM.pwrite(handle, content, 0)
@@ -67,8 +67,6 @@ class SkippedEntries:
             finally:
                 OS_FILE_SYSTEM.close(handle)
             replace_file(OS_FILE_SYSTEM, temporary, str(self.path), kept_max=0)
-        except OSError as error:
-            raise StorageError(f"cannot write {self.path}: {describe(error)}") from error
 
 
 class GuardedStateMachine(StateMachineBase):

@@ -27,20 +27,18 @@ from zmqraft.server.engine.peers.inbound import InboundRpcs
 logger = logging.getLogger(__name__)
 
 #: Read-only message types. Any other type that a state machine handles may modify state.
-_READ_ONLY = frozenset(
-    {
-        constants.CAPABILITIES,
-        constants.REQUEST_ENTRIES,
-        constants.REQUEST_CONFIG,
-        constants.REQUEST_LOG_INFO,
-        constants.REQUEST_BROADCAST_URL,
-        constants.REQUEST_WEB_MONITOR_URL,
-        constants.READ_INDEX,
-        constants.SNAPSHOT_REQUESTS,
-        constants.QUESTION,
-        constants.PEER_STATUS,
-    }
-)
+_READ_ONLY = {
+    constants.CAPABILITIES,
+    constants.REQUEST_ENTRIES,
+    constants.REQUEST_CONFIG,
+    constants.REQUEST_LOG_INFO,
+    constants.REQUEST_BROADCAST_URL,
+    constants.REQUEST_WEB_MONITOR_URL,
+    constants.READ_INDEX,
+    constants.SNAPSHOT_REQUESTS,
+    constants.QUESTION,
+    constants.PEER_STATUS,
+}
 #: Frame counts, including the routing id, of the message types that clients send too. Peers append their id.
 _CLIENT_FRAMES = {constants.CAPABILITIES: 4, constants.UPDATES: 6}
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"

@@ -24,14 +24,9 @@ from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
+from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
-from zmqraft.server.transport.connection_limits import (
-    disconnect,
-    disconnect_stalled,
-    mark_authenticated,
-    track_listener,
-)
 from zmqraft.server.transport.tracking import send_tracked
 from zmqraft.storage import StatePersistence
 
@@ -176,7 +171,7 @@ class BroadcastStateMachine(StateMachineBase):
         if self._access is not None:
             self._access.keys.protect_listener(socket)
         for _ in bind(socket, self._bind, self._other_urls):
-            self._resources.enter_context(track_listener(socket, self.dropped))
+            self._resources.enter_context(limits.track_listener(socket, self.dropped))
         self._socket = socket
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
@@ -216,9 +211,9 @@ class BroadcastStateMachine(StateMachineBase):
                 self._is_desynchronized = True
             if self._is_desynchronized or topic != self._peer.secret:
                 self.dropped["refused subscription"] += 1
-                disconnect(source_of(frame))
+                limits.disconnect(source_of(frame))
             else:
-                mark_authenticated(source_of(frame))
+                limits.mark_authenticated(source_of(frame))
                 if self._access is not None and kind == _SUBSCRIBE:
                     self._subscribers[source_of(frame)] = key_of(frame)
                 socket.setsockopt(zmq.SUBSCRIBE if kind == _SUBSCRIBE else zmq.UNSUBSCRIBE, topic)
@@ -233,7 +228,7 @@ class BroadcastStateMachine(StateMachineBase):
             for descriptor, key in [*self._subscribers.items()]:
                 if key not in self._access.roles:
                     # If another subscriber has reused the descriptor, it simply reconnects.
-                    disconnect(descriptor)
+                    limits.disconnect(descriptor)
                     del self._subscribers[descriptor]
 
     def role_changed(self, role: str, term: int) -> None:
@@ -250,7 +245,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._check_keys()
         if self._unread.is_full and now >= self._evict_at:
             self._evict_at = now + _EVICT_INTERVAL
-            disconnect_stalled()
+            limits.disconnect_stalled()
         if self._last_applied != self._stored and now >= self._store_at:
             self._store()
             self._store_at = now + _STORE_INTERVAL

@@ -33,6 +33,7 @@ from typing import TypeVar
 import zmq
 
 from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, check_platform, reclaimers
+from zmqraft.storage.fs.file_system import call_after_fork
 
 # Unavailable on Windows, where `check_platform` prevents peers from starting.
 with contextlib.suppress(ImportError):
@@ -161,8 +162,7 @@ def _close_inherited() -> None:
     _listeners.clear()
 
 
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_close_inherited)
+call_after_fork(_close_inherited)
 
 
 @functools.cache
