@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import signal
 import sys
@@ -527,9 +528,9 @@ class FaultInjector:
         """Return whether a peer's last message about free space reports a full disk, or None if it is down."""
         if (process := self._cluster.process(peer_id)) is None:
             return None
-        texts = ("disk is full", "disk is nearly full", "room again")
-        messages = [line for line in process.log if any(text in line for text in texts)]
-        return bool(messages) and "room again" not in messages[-1]
+        pattern = r"disk is (nearly )?full|space (is available )?again"
+        reports = [match[0] for line in process.log if (match := re.search(pattern, line))]
+        return bool(reports) and reports[-1].endswith("full")
 
     def _missing_log(self, fault: Fault, random: Random, end: float) -> None:
         """Move the log of a running peer away, and put it back later. The peer must not run without it."""

@@ -82,7 +82,7 @@ def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
         so_far = len(writer.acknowledged)
         wait_for(lambda: len(writer.acknowledged) >= so_far + 100 or writer.error, "updates without the full disk")
         ballast.unlink()
-        full.wait_logged("there is room again; starting")
+        full.wait_logged("disk space is available again")
         writer.stop()
         last = cluster.client().request_update(None, b"after")
         assert full.poll() is None

@@ -5,17 +5,17 @@
 const readline = require('readline');
 const {common: {LogEntry, SnapshotChunk}, utils: {id: {genIdent}}} = require('zmq-raft');
 
-const tell = (object) => process.stdout.write(JSON.stringify(object) + '\n');
+const send = (object) => process.stdout.write(JSON.stringify(object) + '\n');
 
-exports.tell = tell;
+exports.send = send;
 
 exports.serve = (operations, end = () => process.exit(0)) => {
   readline.createInterface({input: process.stdin}).on('line', async (line) => {
     const {call, op, ...parameters} = JSON.parse(line);
     try {
-      tell({call, value: await operations[op](parameters)});
+      send({call, value: await operations[op](parameters)});
     } catch (error) {
-      tell({call, error: {name: error.name, message: error.message}});
+      send({call, error: {name: error.name, message: error.message}});
     }
   }).on('close', end);
 };

@@ -4,7 +4,7 @@
 
 const fs = require('fs');
 const raft = require('zmq-raft');
-const {tell, serve} = require('./lines');
+const {send, serve} = require('./lines');
 
 const [, , file, id] = process.argv;
 const section = JSON.parse(fs.readFileSync(file, 'utf8')).raft;
@@ -15,7 +15,7 @@ let closing = false;
 const fail = (error) => {
   // zmq-raft may raise an error about its own socket if it is closed while it handles a message.
   if (closing) process.exit(0);
-  tell({event: 'failed', message: error.stack});
+  send({event: 'failed', message: error.stack});
   process.exitCode = 1;
   process.exit();
 };
@@ -27,7 +27,7 @@ raft.server.builder.build({
   webmonitor: section.webmonitor || {enable: false},
   listeners: {
     error: fail,
-    state: (state, term) => tell({event: 'state', state: state.description, term}),
+    state: (state, term) => send({event: 'state', state: state.description, term}),
     config: null,
     close: null,
   },
@@ -36,5 +36,5 @@ raft.server.builder.build({
     closing = true;
     peer.close().then(() => process.exit(0), fail);
   });
-  tell({event: 'ready', url: peer.url});
+  send({event: 'ready', url: peer.url});
 }, fail);

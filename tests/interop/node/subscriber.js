@@ -2,7 +2,7 @@
 'use strict';
 
 const raft = require('zmq-raft');
-const {describeItem, serve, tell, toBytes} = require('./lines');
+const {describeItem, serve, send, toBytes} = require('./lines');
 
 const [, , kind, options, ...urls] = process.argv;
 const {lastIndex, ...settings} = JSON.parse(options);
@@ -12,13 +12,13 @@ if (kind === 'cluster') {
   stream = new raft.client.ZmqRaftSubscriber(urls, {...settings, lastIndex});
 } else {
   const peer = new raft.client.ZmqRaftPeerSub(urls[0], settings);
-  peer.on('error', (error) => tell({event: 'error', message: String(error)}));
+  peer.on('error', (error) => send({event: 'error', message: String(error)}));
   stream = peer.foreverEntriesStream(lastIndex);
 }
 stream
-  .on('data', (item) => tell({event: 'item', item: describeItem(item)}))
-  .on('error', (error) => tell({event: 'error', message: String(error)}))
-  .on('end', () => tell({event: 'end'}));
+  .on('data', (item) => send({event: 'item', item: describeItem(item)}))
+  .on('error', (error) => send({event: 'error', message: String(error)}))
+  .on('end', () => send({event: 'end'}));
 
 serve({
   // Send an update through the writing side of the stream.
