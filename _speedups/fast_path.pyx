@@ -115,7 +115,7 @@ def take_reply(raft, dict peers, peer_id, list frames, double now):
         return True
     if <int64_t> progress.next <= last_index or progress.read_sent < raft._newest_read:
         return True
-    if pending or <int64_t> progress.commit_told >= commit_index:
+    if pending or <int64_t> progress.commit_sent >= commit_index:
         return False
     plan = progress.plan_notice
     return plan(commit_index, now, raft._timing.commit_notice)

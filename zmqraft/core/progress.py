@@ -39,7 +39,7 @@ class Progress:
         #: `next` follows the last of them.
         self.pending: deque[tuple[int, int, int, int]] = deque()
         #: The highest commit index sent to the follower in an acknowledged request or in a notice.
-        self.commit_told = 0
+        self.commit_sent = 0
         self.heartbeat_at = now
         #: When to send a commit notice, unless a request carries the commit index first.
         self.notice_at = math.inf
@@ -71,7 +71,7 @@ class Progress:
     def maybe_update(self, count: int) -> bool:
         """Handle the success of the ``count`` oldest requests in flight. Return whether the match index advanced."""
         _, last_index, commit_index, self.read_acknowledged = self._pop_pending(count)
-        self.commit_told = max(self.commit_told, min(commit_index, last_index))
+        self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
         self.state = ProgressState.REPLICATE
         self.has_lost_data = False
         has_advanced = last_index > self.match
@@ -88,14 +88,14 @@ class Progress:
         if not self.plan_notice(commit_index, now, delay):
             return None
         self.notice_at = math.inf
-        self.commit_told = min(commit_index, self.match)
-        return self.commit_told
+        self.commit_sent = min(commit_index, self.match)
+        return self.commit_sent
 
     def plan_notice(self, commit_index: int, now: float, delay: float) -> bool:
         """Schedule a notice if the follower's commit index is behind. Return whether it is due."""
-        if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_told:
+        if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_sent:
             return False
-        if self.awaited_index > self.commit_told:
+        if self.awaited_index > self.commit_sent:
             self.notice_at = now
         elif self.notice_at == math.inf:
             self.notice_at = now + delay

@@ -889,7 +889,7 @@ class Raft:
             if supports_notices:
                 commit_index = progress.maybe_notify_commit(self.commit_index, now, self._timing.commit_notice)
                 return None if commit_index is None else CommitNotice(self.id, self.current_term, commit_index)
-            if progress.commit_told >= self.commit_index:
+            if progress.commit_sent >= self.commit_index:
                 return None
         prev_term = self.log.term_at(progress.next - 1)
         if progress.state is ProgressState.SNAPSHOT or prev_term is None:
@@ -987,12 +987,12 @@ class Raft:
                 self._mark_data_lost(peer_id, progress)
             return True
         has_committed = progress.maybe_update(count) and progress.match > self.commit_index and self._maybe_commit()
-        if progress.leaves_at < math.inf and progress.commit_told >= self.configurations.current_index:
+        if progress.leaves_at < math.inf and progress.commit_sent >= self.configurations.current_index:
             del self.progress[peer_id]
             return True
         if has_committed or progress.next <= self.log.last_index or progress.read_sent < self._newest_read:
             return True
-        if progress.pending or progress.commit_told >= self.commit_index:
+        if progress.pending or progress.commit_sent >= self.commit_index:
             return False
         return not supports_notices or progress.plan_notice(self.commit_index, now, self._timing.commit_notice)
 
@@ -1015,7 +1015,7 @@ class Raft:
         It no longer counts toward the quorum for commits or reads.
         """
         progress.next = self.log.last_index + 1
-        progress.commit_told = self.commit_index
+        progress.commit_sent = self.commit_index
         if not progress.has_lost_data:
             progress.has_lost_data = True
             logger.critical(
