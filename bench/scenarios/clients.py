@@ -40,7 +40,7 @@ def _futures(cluster: ZmqRaft, deadline: float) -> int:
     in_flight: deque[Future[int]] = deque()
     with cluster.blocking_client() as client:
         while in_flight or not count:
-            while len(in_flight) < CONCURRENCY and time.perf_counter() < deadline:
+            while len(in_flight) < CONCURRENCY and (not count or time.perf_counter() < deadline):
                 in_flight.append(client.submit_update(DATA))
             in_flight.popleft().result()
             count += 1
@@ -96,7 +96,7 @@ def clients(directory: Path, rounds: int, seconds: float) -> None:
             baselines.append(baseline.measure(BASELINE_LOAD, int(baselines[-1] * seconds), 60 + 10 * seconds).per_s)
             for name, workload in WORKLOADS.items():
                 started, cpu_before = time.perf_counter(), time.process_time()
-                count = workload(cluster, started + seconds)
+                count = max(workload(cluster, started + seconds), 1)
                 rate = count / (time.perf_counter() - started)
                 results[name].append((rate, rate / baselines[-1], (time.process_time() - cpu_before) / count * 1e6))
     rows = []
