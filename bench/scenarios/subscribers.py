@@ -21,7 +21,7 @@ from itertools import cycle
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import mean, median
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import click
 import zmq
@@ -143,7 +143,7 @@ class Publisher(BroadcastStateMachine):
         self._schedule = schedule
 
     def tick(self, now: float) -> float | None:
-        while self._leads and (batch := next(self._schedule)) is not None:
+        while self._is_leader and (batch := next(self._schedule)) is not None:
             self.apply_entries(batch, self._term)
         super().tick(now)
         return now + _POLL_INTERVAL_S
@@ -181,7 +181,7 @@ def _send_updates(socket: zmq.Socket[bytes], run: Run) -> None:
                 raise BenchError("an update was rejected")
             if len(response) == 3:  # two frames mean accepted, but not yet committed
                 committed += 1
-                last_index = max(last_index, decode_json(response[2]))
+                last_index = max(last_index, cast(int, decode_json(response[2])))
     if last_index != run.last:
         raise BenchError(f"expected the last update at index {run.last}, found it at {last_index}")
 
@@ -256,6 +256,8 @@ def subscribers(directory: Path, counts: Sequence[int], updates: int, deliveries
             results.setdefault(count, []).append(result)
         except BenchError as error:  # for example, a leader change on a busy machine
             progress(f"a round with {count} subscribers failed: {error}")
+    if not results:
+        raise BenchError("every round failed")
     rows = []
     for count, samples in results.items():
         raw, broadcast, full, sizes = zip(*samples, strict=True)

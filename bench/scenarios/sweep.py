@@ -57,7 +57,8 @@ def sweep(
     print(f"Latency in ms, p50 / p99:\n\n{_table(results, _latency_cell)}\n")
     # A wide range indicates interference from other processes.
     print("Throughput ratios per round, median (range):\n")
-    for system, reference in [(ZmqRaft, Baseline), *([(EncryptedZmqRaft, ZmqRaft)] if encrypted else [])]:
+    for system in systems[1:]:
+        reference = systems[1 if isinstance(system, EncryptedZmqRaft) else 0]
         for load, row in results.items():
             ratios = [a.per_s / b.per_s for a, b in zip(row[system.name], row[reference.name], strict=True)]
             print(f"{system.name} / {reference.name}, {load} in flight: {spread(ratios)}")
