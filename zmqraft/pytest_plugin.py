@@ -1,4 +1,4 @@
-"""The pytest plugin, which pytest finds by itself. It has the fixture ``replicas`` for tests of replicated objects."""
+"""The pytest plugin, registered as an entry point. It provides the ``replicas`` fixture for replicated objects."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 def replicas(request: pytest.FixtureRequest) -> Iterator[Replicas]:
     """Run commands on simulated peers: ``peer = replicas(counter)``, then ``peer.apply(counter.add, 5)``.
 
-    The test fails if the peers would get different states, or if a command changes something and then raises an
-    exception.
+    The test fails if the replicas diverge, or if a command modifies the state and then raises an exception.
+
+    Yields:
+        A `Replicas` factory, seeded from the test's id.
     """
-    # Imported late, because pytest loads this plugin also for tests that do not use it.
+    # Imported lazily, because pytest loads this plugin in every project that has zmqraft installed.
     from zmqraft.testing.replicas import Replicas
 
     created = Replicas(zlib.crc32(request.node.nodeid.encode()))

@@ -21,11 +21,11 @@ from zmqraft.testing import command
 from zmqraft.testing.simulator import Fault, KeyValueMachine, SimulatedCluster, Violation, Workload, run_seed, shrink
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
-from zmqraft.testing.simulator.fault_plan import KINDS, PROGRAM_KINDS, draw_faults
+from zmqraft.testing.simulator.fault_plan import APPLICATION_KINDS, KINDS, draw_faults
 from zmqraft.testing.simulator.faults import Faults
 from zmqraft.testing.simulator.machine import encode_command
 from zmqraft.testing.simulator.network import Network
-from zmqraft.testing.simulator.protocol_invariants import Routes
+from zmqraft.testing.simulator.protocol_invariants import ResponseTracker
 from zmqraft.testing.simulator.run import OBJECTS
 
 ROOT = Path(__file__).parent.parent.parent
@@ -88,7 +88,9 @@ def test_a_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
         assert hashes(12, tmp_path, *options, ZMQRAFT_NO_EXTENSIONS="1", ZMQRAFT_REQUIRE_EXTENSIONS="0") == first
 
 
-@pytest.mark.parametrize(("workload", "kinds"), [(Workload(), KINDS), (OBJECTS, PROGRAM_KINDS)], ids=["log", "objects"])
+@pytest.mark.parametrize(
+    ("workload", "kinds"), [(Workload(), KINDS), (OBJECTS, APPLICATION_KINDS)], ids=["log", "objects"]
+)
 def test_every_kind_of_fault_is_drawn_and_delivered(workload: Workload, kinds: Iterable[str]) -> None:
     missing = set(kinds)
     for seed in range(1, 101):
@@ -314,22 +316,22 @@ def test_a_peer_opens_what_a_crash_of_zmq_raft_has_left(caplog: pytest.LogCaptur
 def test_an_update_is_answered_where_it_was_asked_for_last() -> None:
     cluster = SimulatedCluster(1)
     peer = cluster.peers["1"]
-    routes = Routes()
+    responses = ResponseTracker()
     cluster.start()
     cluster.run_until(lambda: peer.role == "leader")
     request_id = bytes(12)
     accepted = Protocols.REQUEST_UPDATE.encode_response(True)
     done = Protocols.REQUEST_UPDATE.encode_response(True, 7)
     for identity in (b"first", b"last"):
-        routes.arrived(peer, [identity, request_id, constants.REQUEST_UPDATE], request_id)
-        routes.replied(peer, identity, request_id, accepted)
-    routes.applied(peer, [request_id])
-    routes.replied(peer, b"first", request_id, done)
+        responses.arrived(peer, [identity, request_id, constants.REQUEST_UPDATE], request_id)
+        responses.replied(peer, identity, request_id, accepted)
+    responses.applied(peer, [request_id])
+    responses.replied(peer, b"first", request_id, done)
     with pytest.raises(Violation, match="route"):
-        routes.iteration_finished(peer)
-    routes.applied(peer, [request_id])
-    routes.replied(peer, b"last", request_id, done)
-    routes.iteration_finished(peer)
+        responses.iteration_finished(peer)
+    responses.applied(peer, [request_id])
+    responses.replied(peer, b"last", request_id, done)
+    responses.iteration_finished(peer)
 
 
 def test_a_snapshot_of_two_pieces_is_noticed() -> None:

@@ -247,7 +247,7 @@ class VirtualCluster(ClusterBase[Peer]):
 
     def partition(self, *groups: Iterable[str]) -> None:
         """Allow communication only within each group. A peer in no group is isolated."""
-        self.cut = self.ways_between(groups)
+        self.cut = self.links_between(groups)
 
     def heal(self) -> None:
         self.cut = set()

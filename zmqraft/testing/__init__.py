@@ -1,17 +1,18 @@
-"""Tests for state machines, and for replacements of zmqraft's log, snapshots and state file.
+"""Test tools for state machines, and for custom log, snapshot and persistence backends.
 
-A contract is a class with tests for one of the bases in `zmqraft.api`. Derive from it, and implement its one abstract
+A contract is a test suite for one of the base classes in `zmqraft.api`. Subclass it, and implement its abstract
 method::
 
     class TestMyLog(LogContract):
         def open_log(self, name, snapshot=(0, 0, b"")):
             return MyLog(self.directory / name, snapshot)
 
-pytest collects the derived class like any other. Without pytest, call `run_contract`.
+pytest collects the subclass like any other test class. Without pytest, call `run_contract`.
 
-To test a state machine, use `zmqraft.testing.simulator`, which runs whole clusters in virtual time with many faults,
-and `zmqraft.testing.determinism`, which compares replicas in separate processes. `zmqraft.testing.fixtures` has pytest
-fixtures for both. `zmqraft.testing.histories` checks what clients saw. Only the fixtures need pytest.
+To test a state machine, use `zmqraft.testing.simulator`, which runs whole clusters in virtual time with fault
+injection, and `zmqraft.testing.determinism`, which compares replicas in separate processes. `zmqraft.testing.fixtures`
+has pytest fixtures for both. `zmqraft.testing.histories` checks client histories for linearizability. Only the fixtures
+need pytest.
 """
 
 from __future__ import annotations

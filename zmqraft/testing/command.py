@@ -1,5 +1,8 @@
-"""Run seeds of the simulator and report violations. The last line of standard output is a summary. The exit status is 0
-only if every seed passed. Long runs show their progress on standard error."""
+"""Run simulator seeds and report invariant violations.
+
+The last line of standard output is a summary. The exit status is 0 only if every seed passed. Long runs report progress
+on standard error.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ from pathlib import Path
 from zmqraft._accel import EXTENSIONS
 from zmqraft.testing.simulator.run import OBJECTS, RunResult, Workload, run_seed, shrink
 
-#: The maximum number of trace lines that are shown for a failed seed.
+#: The maximum number of trace lines shown for a failed seed.
 _LINES_MAX = 120
 #: The time between two progress messages, in seconds.
 _PROGRESS_INTERVAL_S = 10.0
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the simulator as the arguments say, and return the exit status."""
+    """Run the command line, and return the exit status."""
     options = _parser().parse_args(arguments)
     began = time.monotonic()
     totals: Counter[str] = Counter()
@@ -39,22 +42,21 @@ def main(arguments: list[str] | None = None) -> int:
         slowest = max(slowest, (seconds, result.seed))
         hashes[result.seed] = result.trace_hash
         totals.update(events=result.events, committed=result.committed, leaders=result.leaders)
-        totals.update(turns=result.turns, fast_iterations=result.fast_iterations)
+        totals.update(iterations=result.iterations, fast_iterations=result.fast_iterations)
         totals.update(result.counts)
         if result.violation is not None:
             failed.append(result.seed)
             _report(result, options)
     if options.hashes is not None:
-        Path(options.hashes).write_text(
-            "".join(f"{seed} {hashes[seed]}\n" for seed in sorted(hashes)), encoding="utf-8"
-        )
+        Path(options.hashes).write_text("".join(f"{seed} {each}\n" for seed, each in hashes.items()), encoding="utf-8")
     last = options.first_seed + options.seeds - 1
+    failed_seeds = f" (seeds {', '.join(map(str, failed))})" if failed else ""
     elapsed = time.monotonic() - began
     print(
         f"seeds {options.first_seed} to {last} ({'compiled' if EXTENSIONS else 'pure'}): "
-        f"{len(failed)} violations{_list(failed)}; "
+        f"{len(failed)} violations{failed_seeds}; "
         f"{totals['events']} events, {totals['committed']} entries, {totals['leaders']} terms with a leader; "
-        f"{totals['fast_iterations'] / max(totals['turns'], 1):.0%} of the turns were short; "
+        f"{totals['fast_iterations'] / max(totals['iterations'], 1):.0%} fast-path iterations; "
         f"{elapsed:.1f} s; the slowest was seed {slowest[1]}, with {slowest[0]:.2f} s of CPU time"
     )
     return 1 if failed else 0
@@ -65,11 +67,11 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seeds", type=int, default=100, metavar="N", help="number of seeds (default: 100)")
     parser.add_argument("--first-seed", type=int, default=1, metavar="S", help="first seed (default: 1)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
-    parser.add_argument("--objects", action="store_true", help="run programs with replicated objects on the peers")
-    parser.add_argument("--no-fast-path", action="store_true", help="take no short turns; the traces stay equal")
+    parser.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
+    parser.add_argument("--no-fast-path", action="store_true", help="disable the fast path (traces must not change)")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
-    parser.add_argument("--trace", metavar="FILE", help="write the whole trace of the last seed that failed")
-    parser.add_argument("--no-shrink", action="store_true", help="do not look for a smaller set of faults")
+    parser.add_argument("--trace", metavar="FILE", help="write the full trace of the last failed seed")
+    parser.add_argument("--no-shrink", action="store_true", help="do not minimize the faults of a failed seed")
     return parser
 
 
@@ -97,21 +99,17 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
     print(f"--- seed {result.seed}: {result.message}")
     if not options.no_shrink and result.violation != "undelivered":
         shrunk = shrink(result, workload=workload)
-        print(f"{len(result.faults)} faults; these are enough to make it fail:")
+        print(f"{len(result.faults)} faults; minimized to:")
         result = shrunk
     for fault in result.faults:
         print(f"  {fault}")
     if options.trace is not None:
         whole = run_seed(result.seed, result.faults, trace_kept=None, workload=workload)
         Path(options.trace).write_text("\n".join(whole.lines) + "\n", encoding="utf-8")
-        print(f"the whole trace is in {options.trace}")
+        print(f"full trace written to {options.trace}")
     else:
-        print("the end of its trace:")
+        print("end of the trace:")
         for line in result.lines[-_LINES_MAX:]:
             print(f"  {line}")
     command = f"python -m zmqraft.testing {'--objects ' if options.objects else ''}--first-seed {result.seed} --seeds 1"
-    print(f"to repeat it: {command} --trace trace.txt", flush=True)
-
-
-def _list(seeds: list[int]) -> str:
-    return f" (seeds {', '.join(map(str, sorted(seeds)))})" if seeds else ""
+    print(f"to reproduce: {command} --trace trace.txt", flush=True)

@@ -1,7 +1,7 @@
 """Checks that a state machine is deterministic, by comparing replicas in separate processes after every entry.
 
-The replicas get the same entries, but different hash seeds (and so another order of sets), clocks, time zones and
-random seeds. If their states differ after an entry, the state machine depends on one of these.
+The replicas apply the same entries with different hash seeds (and therefore set orders), clocks, time zones and random
+seeds. If their states diverge, the state machine depends on one of these.
 """
 
 from __future__ import annotations
@@ -20,23 +20,27 @@ from typing import Any, TextIO
 import zmqraft.asyncio
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.testing.replicas import module_at, other_clock
+from zmqraft.testing.replicas import import_module_at, shifted_clock
 
-#: How far the clocks of the replicas are apart, in seconds, and their time zones.
+#: The clock offset between replicas in seconds, and their time zones.
 _CLOCK_STEP = 7919.0
 _ZONES = ("UTC", "Pacific/Auckland", "America/St_Johns")
 
 
 class NotDeterministicError(AssertionError):
-    """The states of the replicas differ after the entry at ``index``."""
+    """Replicas diverged.
+
+    Attributes:
+        index: The index of the first entry after which their states differ.
+    """
 
     def __init__(self, message: str, index: int) -> None:
         super().__init__(message)
         self.index = index
 
 
-class Awaited(StateMachineBase):
-    """Lets a state machine for asyncio do one thing at a time, without an event loop around it."""
+class BlockingAdapter(StateMachineBase):
+    """Adapts an asyncio state machine to the blocking interface, with a new event loop for each call."""
 
     def __init__(self, machine: zmqraft.asyncio.StateMachineBase) -> None:
         self.machine = machine
@@ -51,13 +55,13 @@ class Awaited(StateMachineBase):
         asyncio.run(self.machine.restore(snapshot))
 
 
-def awaited(machine: StateMachineBase | zmqraft.asyncio.StateMachineBase) -> StateMachineBase:
-    """Return a state machine of either kind as an ordinary one."""
-    return Awaited(machine) if isinstance(machine, zmqraft.asyncio.StateMachineBase) else machine
+def as_blocking(machine: StateMachineBase | zmqraft.asyncio.StateMachineBase) -> StateMachineBase:
+    """Wrap an asyncio state machine in a `BlockingAdapter`. Return a blocking one unchanged."""
+    return BlockingAdapter(machine) if isinstance(machine, zmqraft.asyncio.StateMachineBase) else machine
 
 
 def canonical(value: object) -> object:
-    """Convert a state to lists and strings, so that equal states look the same. Sets and dicts are sorted."""
+    """Normalize a state to nested lists and strings for comparison. Sets and dicts are sorted."""
     if isinstance(value, Mapping):
         return ["map", sorted([repr(canonical(key)), canonical(item)] for key, item in value.items())]
     if isinstance(value, (set, frozenset)):
@@ -81,13 +85,24 @@ def check_determinism(
     replicas: int = 3,
     timeout: float = 60.0,
 ) -> int:
-    """Apply the same updates to each replica, one at a time, and compare their states. Return the number of updates.
+    """Apply the same updates to several replicas, and compare all their attributes after each.
 
-    Each process imports the file of the class ``machine`` and creates an object without arguments. So the class must be
-    at the top level of its file. All attributes of the object are compared. Raises NotDeterministicError if the states
-    differ, and RuntimeError if a replica fails.
+    This cannot detect nondeterminism that is rare or takes hours to appear.
 
-    This does not find differences that are rare, or that show only after hours.
+    Args:
+        machine: The state machine class. It must be defined at module level and take no constructor arguments, because
+            each process imports and instantiates it.
+        updates: The data of each log entry.
+        replicas: The number of processes.
+        timeout: The timeout for each process, in seconds.
+
+    Returns:
+        The number of updates.
+
+    Raises:
+        NotDeterministicError: The replicas diverged.
+        RuntimeError: A replica failed.
+        ValueError: ``machine`` is not defined at module level.
     """
     path, name = inspect.getsourcefile(machine), machine.__qualname__
     if path is None or "." in name:
@@ -109,7 +124,7 @@ def check_determinism(
 
 
 def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout: float) -> list[tuple[str, str]]:
-    """Return the hash of the state after each entry, and the beginning of the state as text."""
+    """Run a replica, and return the hash and a text prefix of its state after each entry."""
     environment = {**os.environ, "PYTHONHASHSEED": str(number + 1), "TZ": _ZONES[number % len(_ZONES)]}
     environment["PYTHONPATH"] = os.pathsep.join(entry for entry in sys.path if entry)
     command = [sys.executable, "-m", "zmqraft.testing.determinism", str(number), *place]
@@ -122,16 +137,16 @@ def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout: 
     return states
 
 
-# --- in the process of a replica ------------------------------------------------------------------------------------
+# --- replica process ------------------------------------------------------------------------------------------------
 
 
 def _replica(number: int, module: str, path: str, name: str, lines: Iterable[str], output: TextIO) -> None:
     random.seed(number)
-    machine = getattr(module_at(module, path), name)()
+    machine = getattr(import_module_at(module, path), name)()
     for index, line in enumerate(lines, 1):
         request_id = (1_800_000_000).to_bytes(4, "big") + index.to_bytes(8, "big")
         entry = LogEntry(index, 1, EntryType.STATE, request_id, bytes.fromhex(line))
-        awaited(machine).apply_entries(EntryBatch.from_entries([entry]), 1)
+        as_blocking(machine).apply_entries(EntryBatch.from_entries([entry]), 1)
         state = json.dumps(canonical(vars(machine)))
         json.dump([hashlib.sha256(state.encode()).hexdigest(), state[:200]], output)
         output.write("\n")
@@ -139,7 +154,7 @@ def _replica(number: int, module: str, path: str, name: str, lines: Iterable[str
 
 def _main(arguments: Sequence[str]) -> None:
     number, module, path, name = arguments
-    with other_clock(int(number) * _CLOCK_STEP):
+    with shifted_clock(int(number) * _CLOCK_STEP):
         _replica(int(number), module, path, name, sys.stdin, sys.stdout)
 
 

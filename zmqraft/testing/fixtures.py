@@ -1,6 +1,6 @@
 """Pytest fixtures that test a state machine in the simulator and on replicas in separate processes.
 
-To use them, write ``pytest_plugins = ["zmqraft.testing.fixtures"]`` in conftest.py.
+Enable them with ``pytest_plugins = ["zmqraft.testing.fixtures"]`` in conftest.py.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import pytest
 
 import zmqraft.asyncio
 from zmqraft.api import StateMachineBase
-from zmqraft.testing.determinism import Awaited, awaited, canonical, check_determinism
+from zmqraft.testing.determinism import BlockingAdapter, as_blocking, canonical, check_determinism
 from zmqraft.testing.simulator import RunResult, Workload, run_seed, shrink
 
 
 class RaftSimulation:
-    """Runs clusters of a state machine with all kinds of faults, and compares the replicas after every entry."""
+    """Runs a state machine in simulated clusters with fault injection, and compares replicas after every entry."""
 
     def __call__(
         self,
@@ -29,27 +29,39 @@ class RaftSimulation:
         first_seed: int = 1,
         state_of: Callable[[Any], object] = vars,
     ) -> list[RunResult]:
-        """Run a cluster of 1 to 5 peers for each seed. Its clients send the updates that ``command(random)`` returns.
+        """Simulate a cluster of 1 to 5 peers for each seed.
 
-        ``state_of(machine)`` returns what to compare, by default all attributes. If replicas differ, the AssertionError
-        names the seed, the index, and a short list of faults that reproduces it. Everything runs in one process, so use
-        `raft_determinism` to find differences that depend on the hash seed.
+        Everything runs in one process, so use `raft_determinism` to detect a dependence on the hash seed.
+
+        Args:
+            machine: Creates the state machine each time a peer starts.
+            command: Returns the data of a random update.
+            seeds: The number of runs.
+            first_seed: The seed of the first run.
+            state_of: Returns the part of a state machine to compare. By default, all attributes.
+
+        Returns:
+            The result of each run.
+
+        Raises:
+            AssertionError: Replicas diverged, or another invariant was violated. The message has the seed, a minimized
+                fault plan, and the end of the trace.
         """
 
         def state(each: StateMachineBase) -> object:
-            return canonical(state_of(each.machine if isinstance(each, Awaited) else each))
+            return canonical(state_of(each.machine if isinstance(each, BlockingAdapter) else each))
 
-        workload = Workload(lambda: awaited(machine()), command, state)
+        workload = Workload(lambda: as_blocking(machine()), command, state)
         results = []
         for seed in range(first_seed, first_seed + seeds):
             result = run_seed(seed, workload=workload)
             if result.violation is not None:
-                raise AssertionError(f"seed {seed}: {result.message}\n{_story(result, workload)}")
+                raise AssertionError(f"seed {seed}: {result.message}\n{_failure_report(result, workload)}")
             results.append(result)
         return results
 
 
-def _story(result: RunResult, workload: Workload) -> str:
+def _failure_report(result: RunResult, workload: Workload) -> str:
     shrunk = shrink(result, runs_max=20, workload=workload)
     faults = "\n".join(f"  {fault}" for fault in shrunk.faults)
     trace = "\n".join(f"  {line}" for line in shrunk.lines[-40:])

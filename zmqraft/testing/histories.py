@@ -1,7 +1,7 @@
-"""Checks whether the results that clients saw are possible with a single log or a single key-value store.
+"""Linearizability checkers for client histories of a log or a key-value store.
 
-The condition is linearizability (Herlihy and Wing): each operation takes effect at one moment between its call and its
-return. An operation that never returned may take effect at any time after its call, or never.
+A history is linearizable (Herlihy and Wing) if each operation appears to take effect atomically between its call and
+its return. An operation that never returned may take effect at any time after its call, or never.
 """
 
 from __future__ import annotations
@@ -15,16 +15,26 @@ from typing import Any
 
 
 class HistoryError(AssertionError):
-    """No correct system can produce this history."""
+    """A history is not linearizable."""
 
 
 @dataclass(slots=True)
 class Operation:
-    """An operation of a client, with its times in seconds, and the index and the result that it returned."""
+    """One client operation in a history.
+
+    Attributes:
+        client: The name of the client.
+        request_id: The id of the update, which retries share.
+        command: ``("get", key)``, ``("put", key, value)`` or ``("cas", key, expected, value)``. Empty for an opaque
+            update.
+        called_at: The call time, in seconds.
+        returned_at: The return time in seconds, or infinity if it never returned.
+        index: The log index, if known.
+        result: The returned value.
+    """
 
     client: str
     request_id: bytes
-    #: ``("get", key)``, ``("put", key, value)``, ``("cas", key, expected, value)``; empty for a bare update.
     command: tuple[Any, ...]
     called_at: float
     returned_at: float = math.inf
@@ -42,14 +52,18 @@ class Operation:
 
 
 def check_log(history: Iterable[Operation], log: Sequence[bytes | None] | None = None) -> None:
-    """Check that the updates of a history fit into one log. Raises HistoryError.
+    """Check that a history of updates is consistent with a single log.
 
-    Every request id must have one index, and every index one id. If an update returned before another was called, its
-    index must be lower.
+    Request ids and indexes must correspond one to one. An update that returned before another was called must have a
+    lower index.
 
-    ``log`` has the request id of each entry, starting with entry 1, or None if the entry is not an update. If it is
-    given, every acknowledged update must be in it, at its index. No id may occur twice, and each must be in the
-    history.
+    Args:
+        history: The operations of all clients.
+        log: The request id of each entry from index 1, or None for entries that are not updates. If given, it must
+            contain every acknowledged update at its index, no duplicates, and no id missing from the history.
+
+    Raises:
+        HistoryError: The history is inconsistent.
     """
     operations = list(history)
     by_index: dict[int, bytes] = {}
@@ -74,8 +88,7 @@ def check_log(history: Iterable[Operation], log: Sequence[bytes | None] | None =
 
 
 def _check_real_time(done: list[Operation]) -> None:
-    """Check that later updates have higher indexes. A repeated update counts from its first call, because its index may
-    come from any of its calls."""
+    """Check real-time order. A retried update counts from its first call, since any call may have appended it."""
     first_called: dict[bytes, float] = {}
     for operation in done:
         at = first_called.get(operation.request_id, math.inf)
@@ -115,17 +128,22 @@ def _check_against_log(operations: list[Operation], by_id: dict[bytes, int], log
 
 
 def check_key_values(history: Iterable[Operation], *, initial: object = None, steps_max: int = 2_000_000) -> None:
-    """Check that one store can have returned these results, if every key starts with ``initial``. Raises HistoryError.
+    """Check that a history of get, put and compare-and-swap operations is linearizable.
 
-    Linearizability is local (Herlihy and Wing), so each key is checked separately. The search is the one of Wing and
-    Gong. As in Lowe's version, it remembers which combinations of finished operations and value it has tried. It first
-    tries the order of the log, as far as the operations have an index.
+    Linearizability is compositional (Herlihy and Wing), so each key is checked separately. The search is Wing and
+    Gong's, with Lowe's memoization. It tries log order first, for operations that have an index.
 
-    HistoryError is also raised after ``steps_max`` steps. Then the history may be correct, but is too hard to check.
+    Args:
+        history: The operations of all clients.
+        initial: The initial value of every key.
+        steps_max: The search budget for each key.
+
+    Raises:
+        HistoryError: The history is not linearizable, or the budget ran out before that was decided.
     """
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
-        # A get that never returned cannot matter.
+        # A get that never returned has no effect.
         if operation.is_done or operation.command[0] != "get":
             by_key[operation.command[1]].append(operation)
     for key, operations in sorted(by_key.items()):
@@ -133,7 +151,7 @@ def check_key_values(history: Iterable[Operation], *, initial: object = None, st
 
 
 def _outcome(operation: Operation, value: object) -> tuple[bool, object]:
-    """Return whether the operation can have returned its result if the key had this value, and the value after it."""
+    """Return whether the operation's result is consistent with ``value``, and the value afterwards."""
     kind, _, *arguments = operation.command
     if kind == "get":
         return operation.result == value, value
@@ -146,8 +164,8 @@ def _outcome(operation: Operation, value: object) -> tuple[bool, object]:
     raise HistoryError(f"not an operation of a key-value store: {operation.command!r}")
 
 
-def _only_reads(operation: Operation) -> bool:
-    """Return whether an operation did not change the value. It can be placed as soon as its result fits."""
+def _is_read_only(operation: Operation) -> bool:
+    """Return whether an operation is read-only, and so can be linearized as soon as its result matches."""
     return operation.command[0] == "get" or (operation.command[0] == "cas" and operation.result is False)
 
 
@@ -174,7 +192,7 @@ def _search(key: str, operations: list[Operation], initial: object, steps_max: i
             limit = min(limit, operation.returned_at)
         candidates = [position for position in candidates if operations[position].called_at <= limit]
         for position in candidates:
-            if _only_reads(operations[position]) and _outcome(operations[position], value)[0]:
+            if _is_read_only(operations[position]) and _outcome(operations[position], value)[0]:
                 candidates = [position]
                 break
         for position in sorted(candidates, key=lambda position: -(operations[position].index or 0)):
@@ -188,8 +206,8 @@ def _search(key: str, operations: list[Operation], initial: object, steps_max: i
                 tried.add(state)
                 stack.append((done | 1 << position, after))
     raise HistoryError(
-        f"key {key!r}: no order of its {len(operations)} operations explains what they returned; at most {longest} of "
-        f"{required.bit_count()} that returned fit together"
+        f"key {key!r}: its {len(operations)} operations are not linearizable; at most {longest} of "
+        f"{required.bit_count()} completed ones are consistent"
     )
 
 

@@ -1,4 +1,4 @@
-"""Runs replicated objects on simulated peers, to find commands whose effects depend on more than they may.
+"""Runs replicated objects on simulated peers, to detect nondeterministic commands.
 
 The pytest fixture ``replicas`` (see `zmqraft.pytest_plugin`) creates a `Replicas` for each test.
 """
@@ -28,26 +28,29 @@ from zmqraft.replicated.objects import BoundCommand
 from zmqraft.replicated.replica import Replica, decode_result, encode_call, named
 from zmqraft.replicated.values import Codec, fields_of
 
-__all__ = ["NotReplicableError", "Replicas", "SimulatedPeer", "module_at", "other_clock"]
+__all__ = ["NotReplicableError", "Replicas", "SimulatedPeer", "import_module_at", "shifted_clock"]
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
-#: How far the clocks of two peers are apart, in seconds.
+#: The clock offset between peers, in seconds.
 _CLOCK_STEP = 7919.0
 _TIMEOUT_S = 60.0
 
 
 class NotReplicableError(AssertionError):
-    """A command would lead to different states on the peers of a cluster, or has changed something and then failed."""
+    """A command makes replicas diverge, or modifies the state and then raises an exception."""
 
 
 class SimulatedPeer:
     """Applies commands like a `Peer`, but without a network.
 
-    Two more peers apply them later, after pauses, crashes and snapshots that depend on the seed. One of them starts
-    from a snapshot before each command. All states are compared after each command. Raises NotReplicableError if they
-    differ.
+    Two more replicas apply them later, with seeded lag, crashes and snapshots. One of them is restored from a snapshot
+    before each command. States are compared after every command.
+
+    Args:
+        objects: The replicated objects, by name.
+        seed: Determines the lag, crashes and snapshots.
     """
 
     def __init__(self, objects: Mapping[str, Replicated], seed: int) -> None:
@@ -68,7 +71,20 @@ class SimulatedPeer:
         return Replica(str(number), copy.deepcopy(self._initial))
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on the simulated peers, and return its result or raise its exception."""
+        """Run a command on the replicas. Its exceptions propagate to the caller.
+
+        Args:
+            command: A ``@command`` method of one of this peer's objects, such as ``counter.add``.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            NotReplicableError: The replicas diverged, or the command modified the state and then raised.
+            TypeError: ``command`` is not a command of this peer's objects.
+        """
         name = self._names.get(id(getattr(command, "target", None)))
         if name is None:
             raise TypeError(
@@ -89,7 +105,7 @@ class SimulatedPeer:
         return cast(_R, value)
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass, and let objects expire."""
+        """Advance the replicated clock by ``seconds``, and process expirations."""
         self._time_us += int(seconds * 1e6)
         expiry = self._replica.next_expiry()
         if expiry is not None and expiry * 1e6 <= self._time_us:
@@ -103,11 +119,11 @@ class SimulatedPeer:
         _apply(self._replica, entry, 0)
         self._outcomes.append(_outcome(self._replica, entry))
         for number in (1, 2):
-            self._let_run(number)
+            self._step_replica(number)
         return self._results.pop(entry.request_id)
 
-    def _let_run(self, number: int) -> None:
-        """Let another peer crash and start again, or apply some of the entries that it lacks, or do nothing."""
+    def _step_replica(self, number: int) -> None:
+        """Randomly restart a replica, take a snapshot, let the replica catch up, or do nothing."""
         chance = self._random.random()
         if chance < 0.1:
             self._others[number - 1] = self._restarted(number)
@@ -127,7 +143,7 @@ class SimulatedPeer:
         replica = self._others[number - 1]
         for entry in self._log[replica.index :]:
             if number == 2:
-                # As after a restart, where a value that was in the state twice has become two values.
+                # As after a restart, values that were aliased become separate copies.
                 replica.read_snapshot(replica.snapshot())(replica.index)
             _apply(replica, entry, number)
             reason = "a clock, a random number, a global variable, or a change of a value that is in the state twice"
@@ -141,18 +157,22 @@ class SimulatedPeer:
             raise NotReplicableError(f"after {call}, {difference}. Perhaps the command depends on {reason}")
 
     def finish(self) -> None:
-        """Compare the final states, and those in another process, where sets have another order."""
+        """Compare the final states, including that of a process with a different hash seed.
+
+        Raises:
+            NotReplicableError: The replicas diverged.
+        """
         for number in (1, 2):
             self._catch_up(number)
         classes = {name: type(each) for name, each in self._initial.items()}
         if any("<locals>" in cls.__qualname__ for cls in classes.values()):
             return  # another process cannot import them
         task = {
-            "objects": {name: _place_of(cls) for name, cls in classes.items()},
+            "objects": {name: _location_of(cls) for name, cls in classes.items()},
             "initial": {name: self._replica.codec.pack(each.dump()).hex() for name, each in self._initial.items()},
             "entries": [(entry.request_id.hex(), entry.data.hex()) for entry in self._log],
         }
-        for entry, outcome in zip(self._log, _outcomes_elsewhere(task), strict=True):
+        for entry, outcome in zip(self._log, _outcomes_in_subprocess(task), strict=True):
             self._compare(
                 entry, outcome, "the order of a set, a clock, a random number, the time zone, or a global variable"
             )
@@ -177,15 +197,14 @@ class Replicas:
 
 
 def _apply(replica: Replica, entry: LogEntry, number: int) -> None:
-    with other_clock(number * _CLOCK_STEP):
+    with shifted_clock(number * _CLOCK_STEP):
         for _ in replica.apply(EntryBatch.from_entries([entry])):
             pass
 
 
 @contextlib.contextmanager
-def other_clock(seconds: float) -> Iterator[None]:
-    """Shift `time.time`, which most programs use. The times of datetime differ anyway, because the peers run one after
-    the other."""
+def shifted_clock(seconds: float) -> Iterator[None]:
+    """Shift `time.time` and `time.time_ns`. ``datetime.now()`` differs anyway, as replicas run sequentially."""
     clock, clock_ns = time.time, time.time_ns
     time.time = lambda: clock() + seconds
     time.time_ns = lambda: clock_ns() + int(seconds * 1e9)
@@ -203,13 +222,13 @@ def _state(replica: Replica) -> bytes:
 
 
 def _outcome(replica: Replica, entry: LogEntry) -> bytes:
-    """Return the state after an entry, and its result, unless that is an exception, whose text may differ."""
+    """Return the state after an entry and its result. Exceptions are omitted, because their text may differ."""
     result = replica.result(entry.request_id) or b""
     return _state(replica) + (result if replica.codec.unpack(result)[0] else b"")
 
 
 def _named_parts(codec: Codec, call: str, outcome: bytes) -> dict[str, Any]:
-    """Return the attributes of the objects and the result of a call, by names for messages, such as Counter.total."""
+    """Return the objects' attributes and the call's result by display name, such as ``Counter.total``."""
     state, *result = codec.stream([outcome])
     parts: dict[str, Any] = {}
     for name, content in state:
@@ -218,7 +237,7 @@ def _named_parts(codec: Codec, call: str, outcome: bytes) -> dict[str, Any]:
 
 
 def _difference(codec: Codec, path: str, one: Any, other: Any) -> str:
-    """Say where two values differ first. ``path`` is the expression that leads to them."""
+    """Describe the first difference between two values. ``path`` is the expression that yields them."""
     if path and isinstance(one, dict) and isinstance(other, dict) and [*one] != [*other]:
         path, one, other = f"list({path})", [*one], [*other]
     if type(one) is type(other):
@@ -232,7 +251,7 @@ def _difference(codec: Codec, path: str, one: Any, other: Any) -> str:
 
 
 def _parts(path: str, value: Any) -> dict[str, Any]:
-    """Return the parts of a value by the expressions that lead to them."""
+    """Return the children of a value, keyed by the expression that yields each."""
     if not path:  # the parts of an outcome
         return cast(dict[str, Any], value)
     if isinstance(value, Replicated):
@@ -254,11 +273,11 @@ def _attributes(path: str, content: dict[str, Any]) -> dict[str, Any]:
 # --- another process --------------------------------------------------------------------------------------------------
 
 
-def _place_of(cls: type[Replicated]) -> tuple[str, str | None, str]:
+def _location_of(cls: type[Replicated]) -> tuple[str, str | None, str]:
     return cls.__module__, getattr(sys.modules[cls.__module__], "__file__", None), cls.__qualname__
 
 
-def _outcomes_elsewhere(task: dict[str, Any]) -> list[bytes]:
+def _outcomes_in_subprocess(task: dict[str, Any]) -> list[bytes]:
     """Apply the entries in a process with another hash seed, and return the outcome of each."""
     seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     path = os.pathsep.join(each for each in sys.path if each)
@@ -276,8 +295,8 @@ def _outcomes_elsewhere(task: dict[str, Any]) -> list[bytes]:
     return [bytes.fromhex(line) for line in done.stdout.splitlines()]
 
 
-def module_at(name: str, path: str | None) -> ModuleType:
-    """Import a module by its name, or by its file if it is a test that pytest has imported."""
+def import_module_at(name: str, path: str | None) -> ModuleType:
+    """Import a module by name, or else from ``path``, as needed for test modules that pytest imported."""
     if name == "__main__":
         name = "__main__ of the test"  # this process has its own
     with contextlib.suppress(ImportError):
@@ -294,7 +313,7 @@ def module_at(name: str, path: str | None) -> ModuleType:
 def _main(task: dict[str, Any], write: Callable[[str], object]) -> None:
     objects: dict[str, Replicated] = {}
     for name, (module, path, qualname) in task["objects"].items():
-        cls = getattr(module_at(module, path), qualname)
+        cls = getattr(import_module_at(module, path), qualname)
         objects[name] = cls.__new__(cls)
     codec = Replica("codec", {name: copy.copy(each) for name, each in objects.items()}).codec
     for name, each in objects.items():

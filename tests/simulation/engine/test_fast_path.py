@@ -21,10 +21,10 @@ def stable_cluster() -> tuple[VirtualCluster, Peer, Peer]:
 
 def test_updates_stay_on_fast_path() -> None:
     cluster, _, _ = stable_cluster()
-    iterations, fast_iterations = cluster.turns, cluster.fast_iterations
+    iterations, fast_iterations = cluster.iterations, cluster.fast_iterations
     for number in range(3):
         cluster.commit(b"%d" % number)
-    assert cluster.turns - iterations == cluster.fast_iterations - fast_iterations >= 9
+    assert cluster.iterations - iterations == cluster.fast_iterations - fast_iterations >= 9
 
 
 @pytest.mark.parametrize(
@@ -95,12 +95,12 @@ def test_heartbeat_timers_realign() -> None:
 
 def test_heartbeats_need_few_iterations() -> None:
     cluster, _, _ = stable_cluster()
-    iterations, before = cluster.turns, cluster.now
+    iterations, before = cluster.iterations, cluster.now
     cluster.run(10.0)
     assert cluster.now - before >= 10.0
     assert len(cluster.leaders) == 1
     # Two iterations per second and peer, plus a few for other timers.
-    assert cluster.turns - iterations < 100
+    assert cluster.iterations - iterations < 100
 
 
 def test_accepts_slow_update_in_time_after_idle(monkeypatch: pytest.MonkeyPatch) -> None:

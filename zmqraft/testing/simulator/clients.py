@@ -1,7 +1,7 @@
 """Clients of a simulated cluster.
 
-A client repeats an update with the same request id until it is acknowledged or finally refused. It follows redirects to
-the leader, and turns to another peer if the current one is silent. What it saw goes into its history.
+A client retries an update with the same request id until it is acknowledged or permanently rejected. It follows leader
+redirects, fails over to another peer after a timeout, and records a history for linearizability checks.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from zmqraft.protocol import EntryBatch, Protocols, decode_uint, encode_uint
 from zmqraft.protocol.packing import pack_updates
 from zmqraft.testing.histories import Operation
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
+from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.machine import KeyValueMachine, encode_command
-from zmqraft.testing.simulator.protocol_invariants import Violation
 
 _GRACE = 0.1
 _READ_MAX = 20
-#: A fifth of all messages has several updates.
-_SEVERAL_FROM = 0.8
+#: A fifth of all messages are batches of updates.
+_BATCH_THRESHOLD = 0.8
 
 
 @dataclass(slots=True)
@@ -33,21 +33,40 @@ class _Pending:
     message_id: bytes
     frames: list[bytes]
     operation: Operation | None
-    #: The acknowledged index, if the client repeats an update although it knows the answer.
+    #: The acknowledged index, if this is a deliberate duplicate of a completed update.
     known_index: int | None = None
     attempt: int = 0
-    #: The peer to which it was sent last.
+    #: The peer that it was last sent to.
     target: str | None = None
-    #: For a read: the highest index that had been acknowledged to any client when it began. The read must cover it.
+    #: For a read: the highest index acknowledged to any client when it began. The read must cover it.
     acknowledged_until: int = 0
-    #: Whether the log had no request ids yet when this request was sent first.
+    #: Whether the log had no request ids yet when this request was first sent.
     may_be_refused: bool = False
-    #: The updates in a message with several.
+    #: The updates in a batched message.
     updates: list[_Pending] = field(default_factory=list)
 
 
 class SimulatedClient:
-    """A client with up to ``in_flight`` requests at a time, over one connection to one peer."""
+    """Generates random updates and reads over one connection, until `stop` is called.
+
+    Args:
+        cluster: The cluster to connect to.
+        name: A unique endpoint name. Its first five bytes become part of each request id.
+        random: The source of all random choices.
+        in_flight: The maximum number of concurrent requests.
+        think_s: The mean time between requests, in seconds.
+        keys: The number of distinct keys in the default commands.
+        timeout: Seconds without a response before failing over to another peer.
+        reads: The fraction of requests that are ReadIndex requests.
+        command: Returns the data of the next update. By default, a random `KeyValueMachine` command.
+
+    Attributes:
+        history: An `Operation` for every update sent.
+        acknowledged: The request id, frames and log index of every acknowledged update.
+        reads: The number of completed reads.
+        refused: The number of permanently rejected updates.
+        changes: The number of completed membership changes.
+    """
 
     def __init__(
         self,
@@ -62,16 +81,11 @@ class SimulatedClient:
         reads: float = 0.08,
         command: Callable[[Random], bytes] | None = None,
     ) -> None:
-        """``reads`` is the fraction of requests that ask for a read index. After ``timeout`` seconds without a reply,
-        the client turns to another peer. ``command`` returns the data of the next update. By default, that is a command
-        for `KeyValueMachine` with one of ``keys`` keys."""
         self.name = name
         self.history: list[Operation] = []
-        #: The acknowledged updates: request id, frames and index.
         self.acknowledged: list[tuple[bytes, list[bytes], int]] = []
         self.reads = 0
         self.refused = 0
-        #: The number of completed membership changes.
         self.changes = 0
         self.stopped = False
         self._cluster = cluster
@@ -97,7 +111,7 @@ class SimulatedClient:
         return not self._pending
 
     def stop(self) -> None:
-        """Start no more requests."""
+        """Stop generating requests. Pending ones are still retried."""
         self.stopped = True
 
     def _next(self) -> None:
@@ -110,9 +124,9 @@ class SimulatedClient:
             elif kind < 0.08:
                 self._read()
             elif kind < 0.18 and self.acknowledged:
-                self._repeat_known()
-            elif kind > _SEVERAL_FROM:
-                self._update_several()
+                self._resend_acknowledged()
+            elif kind > _BATCH_THRESHOLD:
+                self._update_batch()
             else:
                 self.update()
         delay = self._random.expovariate(1 / self._think_s) if self._think_s else 0.0
@@ -124,8 +138,8 @@ class SimulatedClient:
         self._send_new(update)
         return update.message_id
 
-    def _update_several(self) -> None:
-        """Send several new updates in one message."""
+    def _update_batch(self) -> None:
+        """Send a batch of new updates in one message."""
         updates = [self._new_update() for _ in range(self._random.randint(2, 4))]
         packed = pack_updates((update.message_id, update.frames[-1]) for update in updates)
         frames = Protocols.UPDATES.encode_request(constants.UPDATES, SECRET, *packed)
@@ -143,7 +157,7 @@ class SimulatedClient:
         return _Pending(request_id, frames, operation)
 
     def change_members(self, ids: Sequence[str]) -> None:
-        """Ask for a membership change."""
+        """Request a membership change to the peers ``ids``."""
         self._counter += 1
         cluster = self._cluster
         members = [[peer_id, cluster.url_of(peer_id)] for peer_id in ids]
@@ -170,7 +184,7 @@ class SimulatedClient:
         return command, encode_command(*command)
 
     def _known_value(self, key: str) -> object:
-        """Return the value that this client saw last. It may still be the current one."""
+        """Return the last value that this client saw, which may still be current."""
         for operation in reversed(self.history):
             if operation.is_done and operation.command[:2] == ("get", key):
                 return operation.result
@@ -178,8 +192,8 @@ class SimulatedClient:
                 return operation.command[2]
         return None
 
-    def _repeat_known(self) -> None:
-        """Repeat an acknowledged update much later, like a client that missed the reply."""
+    def _resend_acknowledged(self) -> None:
+        """Resend an acknowledged update, like a client that missed the response."""
         request_id, frames, index = self._random.choice(self.acknowledged)
         if request_id not in self._pending:
             self._send_new(_Pending(request_id, frames, None, index))
@@ -192,7 +206,7 @@ class SimulatedClient:
         self._send_new(_Pending(encode_uint(self._counter), frames, None))
 
     def _read_index(self) -> None:
-        """Ask for a read index (section 6.4 of Ongaro's thesis)."""
+        """Send a ReadIndex request (Raft thesis, §6.4)."""
         self._counter += 1
         frames = Protocols.READ_INDEX.encode_request(constants.READ_INDEX, SECRET)
         pending = _Pending(encode_uint(self._counter), frames, None)
@@ -209,28 +223,28 @@ class SimulatedClient:
     def _send(self, pending: _Pending) -> None:
         pending.target = self._target
         self._cluster.network.send(self.name, self._target, [pending.message_id, *pending.frames])
-        self._wait_on(pending)
+        self._restart_timer(pending)
 
-    def _wait_on(self, pending: _Pending) -> None:
+    def _restart_timer(self, pending: _Pending) -> None:
         """Restart the timer of a request."""
         pending.attempt += 1
         attempt = pending.attempt
 
         def overdue() -> None:
             if self._pending.get(pending.message_id) is pending and pending.attempt == attempt:
-                self._turn_to(None, pending.target)
+                self._fail_over(None, pending.target)
                 self._send(pending)
 
         self._cluster.at(self._cluster.now + self._timeout_s, overdue)
 
-    def _turn_to(self, leader_id: str | None, asked_id: str | None) -> None:
-        """Turn to the leader, or else away from the peer that was asked, unless another request has done that."""
+    def _fail_over(self, leader_id: str | None, failed_id: str | None) -> None:
+        """Switch to the leader, or else away from ``failed_id``, unless another request already has."""
         if leader_id in self._cluster.peers:
             self._target = leader_id
-        elif self._target == asked_id:
-            # Choose at random. In a fixed order, the client could keep asking peers that name each other.
+        elif self._target == failed_id:
+            # With a fixed order, the client could cycle between peers that redirect to each other.
             ids = self._cluster.ids
-            self._target = self._random.choice([peer_id for peer_id in ids if peer_id != asked_id] or ids)
+            self._target = self._random.choice([peer_id for peer_id in ids if peer_id != failed_id] or ids)
 
     def _receive(self, peer_id: str, frames: list[bytes]) -> None:
         pending = self._pending.get(frames[0])
@@ -241,18 +255,18 @@ class SimulatedClient:
         elif pending.frames[0] == constants.READ_INDEX:
             index, leader_id = Protocols.READ_INDEX.decode_response(frames[1:])
             if index is None:
-                self._again(pending, leader_id)
+                self._retry_later(pending, leader_id)
             else:
                 del self._pending[pending.message_id]
-                self._cluster.invariants.read_until(peer_id, index, pending.acknowledged_until)
+                self._cluster.invariants.check_read_index(peer_id, index, pending.acknowledged_until)
                 self.reads += 1
         elif pending.frames[0] == constants.CONFIG_UPDATE:
             self._change_reply(pending, frames[1:])
         else:
             self._update_reply(peer_id, pending, frames[1:])
 
-    def _again(self, pending: _Pending, leader_id: object) -> None:
-        self._turn_to(leader_id if isinstance(leader_id, str) else None, pending.target)
+    def _retry_later(self, pending: _Pending, leader_id: object) -> None:
+        self._fail_over(leader_id if isinstance(leader_id, str) else None, pending.target)
         pending.attempt += 1
         attempt = pending.attempt
 
@@ -272,20 +286,20 @@ class SimulatedClient:
                 self._pending[update.message_id] = update
                 self._send(update)
         elif not ok and result is ABSENT:
-            # This refusal is final. It is allowed if the leader's clock was wrong before its log had any request id, if
-            # a program with a wrong clock has written to the log, or if the leader got a snapshot without request ids
-            # and so cannot know which ids are new.
+            # A permanent rejection. It is legitimate if the leader's clock was skewed before its log had any request
+            # id, if an application with a skewed clock wrote to the log, or if the leader installed a snapshot without
+            # request ids.
             del self._pending[pending.message_id]
             self.refused += 1
-            is_excused = pending.may_be_refused or self._cluster.has_wrong_ids
-            if not is_excused and self._cluster.peers[peer_id].log.requests_forgotten_until <= 1:
+            is_legitimate = pending.may_be_refused or self._cluster.has_skewed_request_ids
+            if not is_legitimate and self._cluster.peers[peer_id].log.requests_forgotten_until <= 1:
                 raise Violation(
-                    "refused", f"{peer_id} refuses update {pending.message_id.hex()}, although its time is right"
+                    "refused", f"{peer_id} rejects update {pending.message_id.hex()} with a valid timestamp"
                 )
         elif not ok:
-            self._again(pending, result)
+            self._retry_later(pending, result)
         elif result is ABSENT:
-            self._wait_on(pending)
+            self._restart_timer(pending)
         else:
             del self._pending[pending.message_id]
             updates = pending.updates or [pending]
@@ -295,9 +309,9 @@ class SimulatedClient:
     def _change_reply(self, pending: _Pending, reply: list[bytes]) -> None:
         status, value = Protocols.CONFIG_UPDATE.decode_response(reply)
         if status == constants.CONFIG_NOT_LEADER:
-            self._again(pending, value)
+            self._retry_later(pending, value)
         elif status == constants.CONFIG_ACCEPTED and value is ABSENT:
-            self._wait_on(pending)
+            self._restart_timer(pending)
         else:
             del self._pending[pending.message_id]
             if status == constants.CONFIG_ACCEPTED:
@@ -320,11 +334,11 @@ class SimulatedClient:
     def _read_reply(self, peer_id: str, pending: _Pending, reply: list[bytes]) -> None:
         status = decode_uint(reply[0])
         if status == constants.ENTRIES_NOT_LEADER:
-            self._again(pending, Protocols.REQUEST_ENTRIES.decode_response(reply)[1])
+            self._retry_later(pending, Protocols.REQUEST_ENTRIES.decode_response(reply)[1])
             return
         del self._pending[pending.message_id]
         if status in (constants.ENTRIES_LAST, constants.ENTRIES_MORE):
-            # These are not always the requested entries. An earlier reply may be lost, which real clients notice.
+            # These may not be the requested entries, if an earlier response was lost. Real clients detect that.
             last = decode_uint(reply[2])
             batch = EntryBatch.from_frames(last - len(reply[3:]) + 1, reply[3:])
             self._cluster.invariants.entries_read(peer_id, batch)

@@ -1,19 +1,14 @@
-"""Clusters in one thread and in virtual time, around one heap of events.
-
-Everything that happens must be an event on the heap, and all randomness must come from the seed. Otherwise a seed does
-not repeat its run.
-"""
+"""Simulated clusters: peers connected by a simulated network, with invariant checks after every event."""
 
 from __future__ import annotations
 
-import heapq
 import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from zmqraft import constants
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -26,24 +21,23 @@ from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.testing.entries import with_single_entries
 from zmqraft.testing.simulator.disk import PowerCut
+from zmqraft.testing.simulator.environment import Environment, Violation
 from zmqraft.testing.simulator.invariants import UNCOMMITTED_MAX, Invariants
 from zmqraft.testing.simulator.machine import KeyValueMachine
 from zmqraft.testing.simulator.network import Network
 from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import Routes, Violation
+from zmqraft.testing.simulator.protocol_invariants import ResponseTracker
 from zmqraft.testing.simulator.trace import Trace
 
 __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
 
 SECRET = b"simulated"
-#: A run with more events than this is stuck in a loop.
-_EVENTS_MAX = 200_000
-#: The number of requests to remember for each peer, so that its replies can be checked.
+#: The number of recent requests kept per peer, for checking its responses.
 _REQUESTS_KEPT = 512
-#: Identity, message id, type, secret, table, data. A peer that passes on updates adds its id.
+#: Identity, message id, type, secret, table, data. A follower that forwards updates appends its id.
 _CLIENTS_UPDATES_FRAMES = 6
-#: The messages of leaders other than AppendEntries.
-_OTHER_WORDS = frozenset(
+#: Leader messages other than AppendEntries.
+_OTHER_LEADER_MESSAGES = frozenset(
     {
         constants.COMMIT_NOTICE,
         constants.PING,
@@ -58,67 +52,24 @@ _OTHER_WORDS = frozenset(
 _Peer = TypeVar("_Peer", bound=SimulatedPeer)
 
 
-class ClusterBase(Generic[_Peer]):
-    """Peers, and the virtual time in which they live.
-
-    A subclass must implement the methods that carry messages. It may override the others, in which a peer reports what
-    it does.
-    """
+class ClusterBase(Environment[_Peer]):
+    """A set of peers in one environment. The default limits are low, so that short runs reach them."""
 
     def __init__(self, *, syncs_in_background: bool) -> None:
-        self.now = 0.0
-        #: The limits of all peers. By default, a little data is enough to reach them.
-        self.limits = Limits(
-            background_size_min=0 if syncs_in_background else math.inf,
-            uncommitted_count_max=UNCOMMITTED_MAX,
-            snapshot_pause_max=0.0,
+        size_min = 0 if syncs_in_background else math.inf
+        super().__init__(
+            Limits(background_size_min=size_min, uncommitted_count_max=UNCOMMITTED_MAX, snapshot_pause_max=0.0)
         )
-        #: The number of turns, and how many of them were short.
-        self.turns = self.fast_iterations = 0
         self.ids: list[str] = []
         self.peers: dict[str, _Peer] = {}
-        self._events: list[tuple[float, int, Callable[[], object]]] = []
-        self._sequence = itertools.count()
-
-    # --- time ---------------------------------------------------------------------------------------------------------
-
-    def at(self, when: float, action: Callable[[], object]) -> None:
-        """Schedule an action."""
-        heapq.heappush(self._events, (when, next(self._sequence), action))
-
-    def step(self) -> None:
-        """Run the next event. Raises Violation if there were too many."""
-        when, number, action = heapq.heappop(self._events)
-        if number > _EVENTS_MAX:
-            raise Violation("spin", f"there were more than {_EVENTS_MAX} events by {self.now}")
-        if when > self.now:
-            self.now = when
-        action()
-
-    def run(self, seconds: float) -> None:
-        """Run for this many virtual seconds."""
-        end = self.now + seconds
-        while self._events and self._events[0][0] <= end:
-            self.step()
-        self.now = end
-
-    def run_until(self, condition: Callable[[], object], seconds: float = 60.0, what: str = "the condition") -> None:
-        """Run until the condition holds. Raises Violation if it does not within this many virtual seconds."""
-        end = self.now + seconds
-        while not condition():
-            if not self._events or self._events[0][0] > end:
-                raise Violation("liveness", f"{what} did not come true within {seconds} virtual seconds")
-            self.step()
-
-    # --- peers --------------------------------------------------------------------------------------------------------
 
     @property
     def alive(self) -> list[_Peer]:
-        """The peers that are running."""
+        """The running peers."""
         return [peer for peer in self.peers.values() if peer.engine is not None]
 
     def leader(self) -> _Peer | None:
-        """Return the leader of the highest term, if a majority follows it, otherwise None."""
+        """Return the leader with the highest term if a quorum follows it, otherwise None."""
         leaders = [peer for peer in self.alive if peer.running.raft.is_leader]
         if not leaders:
             return None
@@ -131,64 +82,30 @@ class ClusterBase(Generic[_Peer]):
         ]
         return leader if is_quorum(followers, leader.running.raft.configuration.voters) else None
 
-    def ways_between(self, groups: Iterable[Iterable[str]]) -> set[tuple[str, str]]:
-        """Return the one-way links between peers of different groups. A peer in no group is a group of its own."""
+    def links_between(self, groups: Iterable[Iterable[str]]) -> set[tuple[str, str]]:
+        """Return the directed links between different groups. An unlisted peer forms its own group."""
         group_of = {peer_id: position for position, group in enumerate(groups) for peer_id in group}
         return {(a, b) for a in self.ids for b in self.ids if a != b and group_of.get(a, a) != group_of.get(b, b)}
 
-    # --- messages of peers --------------------------------------------------------------------------------------------
-
-    def send(self, peer: _Peer, actions: Sequence[LinkAction]) -> None:
-        """Send messages to other peers, and reset the links to them."""
-        raise NotImplementedError
-
-    def reply(self, peer: _Peer, frames: Sequence[bytes]) -> None:
-        """Send a reply from the ROUTER socket."""
-        raise NotImplementedError
-
-    # --- what peers report --------------------------------------------------------------------------------------------
-
-    def iteration_finished(self, peer: _Peer) -> None:
-        """The peer has finished a step, so its invariants can be checked."""
-
-    def ended(self, peer: _Peer, failure: BaseException) -> None:
-        """The peer has stopped by itself, or a power cut has stopped it."""
-
-    def link_closed(self, peer: _Peer, peer_id: str) -> None:
-        """The peer has closed its DEALER socket to another one."""
-
-    def role_changed(self, peer: _Peer) -> None:
-        """The role or the term of the peer has changed."""
-
-    def proposed(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:
-        """The peer has got updates from its own program, or from that of a follower."""
-
-    def applied(self, peer: _Peer, batch: EntryBatch) -> None:
-        """The state machine has applied these entries."""
-
-    def restored(self, peer: _Peer, index: int) -> None:
-        """The state machine has been restored from the snapshot at this index."""
-
-    def preparing(self, peer: _Peer) -> None:
-        """The peer is about to create the next file of the log, or to extend the newest one."""
-
-    def log_appended(self, peer: _Peer, batch: EntryBatch) -> None:
-        """The log has appended these entries."""
-
-    def log_truncated(self, peer: _Peer, index: int) -> None:
-        """The log has been truncated after this index."""
-
-    def log_replaced(self, peer: _Peer, snapshot: SnapshotBase) -> None:
-        """The log is about to install a leader's snapshot."""
-
 
 class SimulatedCluster(ClusterBase[SimulatedPeer]):
-    """Peers ``1`` to ``size`` with disks and links that can fail. Their invariants are checked after each turn.
+    """A cluster with injectable disk, network and process faults. Invariants are checked after every iteration.
 
-    ``settings`` are those of `Settings`, for all peers.
+    Args:
+        size: The number of peers. Their ids are ``"1"``, ``"2"`` and so on. Call `start` to start them.
+        seed: Determines all random choices.
+        machine: Creates the state machine each time a peer starts.
+        state_of: Returns the part of a state machine that must be equal on all peers after each entry. By default, only
+            instances of `KeyValueMachine` are compared.
+        syncs_in_background: Whether leaders sync their log concurrently with replication.
+        trace_kept: The number of recent trace events to keep, or None for all.
+        **settings: Fields of `Settings`, applied to all peers.
 
-    ``state_of`` returns the part of a state machine that must be equal on all peers after each entry. By default,
-    nothing is compared.
+    Attributes:
+        ids: The peer ids, in order of creation.
+        peers: The peers by id, including stopped ones.
+        network: The simulated network. Set its attributes to inject faults.
+        now: The virtual time, in seconds.
     """
 
     def __init__(
@@ -206,7 +123,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.seed = seed
         self.trace = Trace(trace_kept)
         self.state_of = state_of
-        #: Creates the state machine of a peer that starts.
+        #: The state machine factory, called each time a peer starts.
         self.make_machine: Callable[[SimulatedPeer], StateMachineBase] = lambda peer: machine()
         self._settings = {"index_file_capacity": 16, **settings}
         self.network = Network(
@@ -214,20 +131,20 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         )
         self.network.routing_id, self.network.on_break = self._routing_id, self._link_broke
         self.invariants = Invariants(self.peers)
-        self.routes = Routes()
-        #: Functions that receive the replies to clients, by endpoint. Their arguments are the peer id and the frames.
+        self.responses = ResponseTracker()
+        #: Response callbacks of clients, by endpoint. Each takes the peer id and the frames.
         self.clients: dict[str, Callable[[str, list[bytes]], None]] = {}
-        #: Whether programs may create request ids with wrong times.
-        self.has_wrong_ids = False
+        #: Whether applications may create request ids with skewed timestamps.
+        self.has_skewed_request_ids = False
         self._endpoints = itertools.count(1)
         self._crash_random = Random(f"{seed} crash")
-        # By identity and message id: the frames, and whether the same request had arrived before.
+        # By peer id, then by identity and message id: the frames, and whether the request is a duplicate.
         self._requests: dict[str, dict[tuple[bytes, bytes], tuple[Sequence[bytes], bool]]] = defaultdict(dict)
-        #: Called with the peer and the reason when a peer has stopped by itself.
+        #: Called with the peer and the error when a peer crashes.
         self.on_end: Callable[[SimulatedPeer, BaseException], None] = self._fail
-        #: Called with the peer and the name of an action when the peer is in the middle of that action.
-        self.on_occasion: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
-        #: Called with the peer and the reason when a peer refuses to start.
+        #: Called with the peer and an operation name, such as ``"election"``, during that operation.
+        self.on_operation: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
+        #: Called with the peer and the error when a peer fails to start.
         self.on_refusal: Callable[[SimulatedPeer, BaseException], None] = self._refuse
         members = [str(number) for number in range(1, size + 1)]
         for peer_id in members:
@@ -236,7 +153,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def add(self, peer_id: str, members: Iterable[str]) -> SimulatedPeer:
-        """Add a peer without starting it. ``members`` are the peers in its configuration file."""
+        """Add and return a stopped peer whose configured peer list is ``members``."""
         addresses = tuple(PeerAddress(member, self.url_of(member)) for member in members)
         peer = SimulatedPeer(
             self,
@@ -250,7 +167,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             ),
             lambda: self.make_machine(peer),
             Random(f"{self.seed} peer {peer_id}"),
-            applies_singly=self.state_of is not None,
+            single_entry_batches=self.state_of is not None,
         )
         self.ids.append(peer_id)
         self.peers[peer_id] = peer
@@ -258,16 +175,16 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     @staticmethod
     def url_of(peer_id: str) -> str:
-        """Return the url of a peer."""
+        """Return the URL of a peer."""
         return f"tcp://10.0.0.{peer_id}:8047"
 
     @staticmethod
     def id_of(url: str) -> str:
-        """Return the id of the peer with a url."""
+        """Return the id of the peer at a URL."""
         return url.split(":")[1].rpartition(".")[2]
 
     def start(self, *ids: str) -> None:
-        """Start peers, by default all of them."""
+        """Start the given peers, or all peers by default."""
         for peer_id in ids or self.ids:
             peer = self.peers[peer_id]
             self.trace.note(self.now, f"{peer_id} starts")
@@ -286,12 +203,12 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
                 self.invariants.log_opened(peer)
 
     def kill(self, peer_id: str) -> None:
-        """Kill the process, as SIGKILL does. What it wrote stays in the page cache."""
+        """Kill the process, like SIGKILL. Unsynced writes survive in the page cache."""
         self._stop(peer_id, "is killed")
         self.peers[peer_id].disk.kill()
 
     def close(self, peer_id: str) -> None:
-        """Close the peer, as SIGTERM does. The process closes its files before it ends."""
+        """Shut the peer down cleanly, like SIGTERM."""
         self._stop(peer_id, "is closed")
         peer = self.peers[peer_id]
         peer.disk.cut_after = None
@@ -300,7 +217,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         peer.disk.kill()
 
     def power_cut(self, peer_id: str) -> None:
-        """Cut the power of the machine. Data that was not synced may be lost."""
+        """Cut the machine's power. Unsynced writes may be lost."""
         self._stop(peer_id, "loses its power")
         self.peers[peer_id].disk.power_cut(self._crash_random)
 
@@ -310,8 +227,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.peers[peer_id].disk.wipe()
         self.invariants.wiped(peer_id)
 
-    def edit_list(self, peer_id: str, members: Iterable[str]) -> None:
-        """Change the list of peers with which a peer starts next time."""
+    def set_peer_list(self, peer_id: str, members: Iterable[str]) -> None:
+        """Set the configured peer list for the peer's next start."""
         peer = self.peers[peer_id]
         peer.settings = replace(peer.settings, peers=tuple(PeerAddress(each, self.url_of(each)) for each in members))
 
@@ -338,42 +255,42 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             raise Violation("failure", f"{peer.id} stopped: {failure}") from failure
 
     def _refuse(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        raise Violation("refusal", f"{peer.id} does not start: {failure}") from failure
+        raise Violation("refusal", f"{peer.id} failed to start: {failure}") from failure
 
     def iteration_finished(self, peer: SimulatedPeer) -> None:
         if peer.engine is not None:
             self.invariants.check(peer)
-            self.routes.iteration_finished(peer)
+            self.responses.iteration_finished(peer)
 
     def role_changed(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")
         if peer.running.raft.role in (Role.CANDIDATE, Role.LEADER):
-            self.on_occasion(peer, "election")
+            self.on_operation(peer, "election")
 
     def preparing(self, peer: SimulatedPeer) -> None:
-        self.on_occasion(peer, "file")
+        self.on_operation(peer, "file")
 
     def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         self.invariants.log_appended(peer, batch)
         if batch.config_positions():
-            self.on_occasion(peer, "configuration")
+            self.on_operation(peer, "configuration")
 
     def log_truncated(self, peer: SimulatedPeer, index: int) -> None:
         self.trace.note(self.now, f"{peer.id} cuts its log at {index}")
         self.invariants.log_truncated(peer, index)
-        self.on_occasion(peer, "truncation")
+        self.on_operation(peer, "truncation")
 
     def log_replaced(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
         self.trace.note(self.now, f"{peer.id} installs the snapshot of {snapshot.index}")
         self.invariants.log_replaced(peer, snapshot)
-        self.on_occasion(peer, "installation")
+        self.on_operation(peer, "installation")
 
     def proposed(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
-        self.routes.proposed(peer, request_ids)
+        self.responses.proposed(peer, request_ids)
 
     def applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         self.invariants.applied(peer, batch)
-        self.routes.applied(peer, (batch.request_id(position) for position in range(len(batch))))
+        self.responses.applied(peer, (batch.request_id(position) for position in range(len(batch))))
         self._check_state(peer, batch.last_index)
 
     def restored(self, peer: SimulatedPeer, index: int) -> None:
@@ -382,12 +299,12 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def _check_state(self, peer: SimulatedPeer, index: int) -> None:
         if self.state_of is not None:
-            self.invariants.state_is(peer, index, self.state_of(peer.machine))
+            self.invariants.check_replica_state(peer, index, self.state_of(peer.machine))
         elif isinstance(peer.machine, KeyValueMachine):
-            self.invariants.state_is(peer, peer.machine.index, peer.machine.chain)
+            self.invariants.check_replica_state(peer, peer.machine.index, peer.machine.chain)
 
     def new_endpoint(self, process_id: str) -> str:
-        """Return the name of a new DEALER socket of a process."""
+        """Return a unique endpoint name for a new DEALER socket of a process."""
         return f"{process_id}/{next(self._endpoints)}"
 
     # --- links --------------------------------------------------------------------------------------------------------
@@ -409,7 +326,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         return self.peers[source].running.routing_id(target) if source in self.peers else None
 
     def _link_broke(self, source: str, target: str) -> None:
-        """Tell a peer of a broken connection, but not always: safety must not depend on that."""
+        """Notify a peer of a broken connection, but not always: safety must not depend on it."""
         peer = self.peers.get(source)
         if peer is not None and peer.engine is not None and self._crash_random.random() < 0.7:
             peer.call_soon(lambda: peer.running.link_lost(target, peer.now()))
@@ -420,11 +337,11 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     def reply(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         identity, message_id, *rest = frames
         request = self._requests[peer.id].get((identity, message_id))
-        self.routes.replied(peer, identity, message_id, rest)
+        self.responses.replied(peer, identity, message_id, rest)
         if request is not None and rest[:1] != [constants.REJECTED]:
             self.invariants.replied(peer, request[0], rest, is_repeated=request[1])
             if request[0][0] == constants.REQUEST_VOTE and rest[1]:
-                self.on_occasion(peer, "vote")
+                self.on_operation(peer, "vote")
         self.network.reply(identity, [message_id, *rest])
 
     def _request_arrives(self, target: str, frames: list[bytes]) -> None:
@@ -432,8 +349,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         if peer is None or peer.engine is None:
             return
         self.trace.note(self.now, target, frames)
-        if frames[2] in _OTHER_WORDS:
-            self.invariants.conduct.spoken_to(target, frames[2])
+        if frames[2] in _OTHER_LEADER_MESSAGES:
+            self.invariants.protocol.leader_message_received(target, frames[2])
         elif frames[2] in (constants.APPEND_ENTRIES, constants.PACKED_APPEND, constants.REQUEST_VOTE):
             requests = self._requests[target]
             key = frames[0], frames[1]
@@ -443,16 +360,16 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         elif frames[2] == constants.CONFIG_UPDATE:
             self.invariants.requested_changes.add(frames[1])
         elif frames[2] == constants.REQUEST_UPDATE:
-            self.routes.arrived(peer, frames, frames[1])
+            self.responses.arrived(peer, frames, frames[1])
         elif frames[2] == constants.UPDATES:
             ids = [update.request_id for update in unpack(0, *frames[4:6])]
             self.proposed(peer, ids)
             if len(frames) == _CLIENTS_UPDATES_FRAMES:
-                self.routes.arrived(peer, frames, ids[-1])
+                self.responses.arrived(peer, frames, ids[-1])
         peer.deliver("", frames)
 
     def _reply_arrives(self, source: str, target: str, frames: list[bytes]) -> None:
-        """Pass a reply to the DEALER of ``source``."""
+        """Deliver a response to the DEALER socket of ``source``."""
         self.trace.note(self.now, f"{source} < {target}", frames)
         if source in self.peers:
             self.invariants.responded(source, target)
@@ -461,11 +378,11 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             client(target, frames)
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Let only peers in the same group reach each other, until `heal`."""
-        self.network.cut.update(self.ways_between(groups))
+        """Partition the network into groups of peer ids, until `heal` is called."""
+        self.network.cut.update(self.links_between(groups))
 
     def heal(self, *, breaking: float = 0.5) -> None:
-        """End every cut. Some of the affected connections break."""
+        """End all partitions. Each stalled connection is reset with probability ``breaking``."""
         self.network.heal(breaking=breaking)
 
     def lines(self) -> list[str]:

@@ -1,13 +1,14 @@
-"""A file system in memory, which can lose data in a power cut, and be slow, full or faulty.
+"""An in-memory file system with injectable power cuts, latency, I/O errors and ENOSPC.
 
-A power cut keeps or loses everything that was not synced piece by piece: each dirty sector, each file's size, and each
-change in a directory. A sector is written as a whole or not at all. Synced data is never lost. Killing a process loses
-nothing, because its data is in the page cache.
+A power cut keeps or loses each unsynced change independently: every dirty sector, file size and directory entry. Sector
+writes are atomic, and synced data is never lost. Killing a process loses nothing, because its data is in the page
+cache.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import hashlib
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
@@ -16,7 +17,7 @@ from typing import NamedTuple
 
 from zmqraft.storage.fs.file_system import FileSystem
 
-#: Sectors are written as a whole or not at all. In bytes.
+#: The unit of atomic writes, in bytes.
 SECTOR_SIZE = 512
 _ZEROS = bytes(SECTOR_SIZE)
 #: The total size of the disk, in bytes.
@@ -24,19 +25,19 @@ DISK_SIZE = 1 << 30
 
 
 class PowerCut(BaseException):
-    """The machine stops in the middle of a call. The code under test must not catch this."""
+    """Power failed during a call. The code under test must not catch this."""
 
 
 class Unsynced(NamedTuple):
-    """A change that a power cut keeps or loses by itself: a sector, the size of a file, or a change in a directory."""
+    """A change that a power cut keeps or loses atomically: a sector, a file size or a directory entry."""
 
     node: _File | _Directory
-    #: The number of the sector or of the change, or -1 for the size.
+    #: The number of the sector or directory change, or -1 for the file size.
     number: int
 
 
 class _File:
-    """The content of a file as processes see it, and the durable content of each sector that differs."""
+    """A file's cached content, and the durable content of each sector that differs from it."""
 
     __slots__ = ("data", "dirty", "durable_size", "lost")
 
@@ -45,7 +46,7 @@ class _File:
         self.durable_size = 0
         #: The sectors written since the last sync, with their durable content.
         self.dirty: dict[int, bytes] = {}
-        #: The sectors that a failed sync has dropped. They are still in the page cache, but never reach the disk.
+        #: Sectors dropped by a failed sync. They remain in the page cache, but never reach the disk.
         self.lost: dict[int, bytes] = {}
 
     @property
@@ -53,7 +54,7 @@ class _File:
         return not self.dirty and not self.lost and self.durable_size == len(self.data)
 
     def range_is_durable(self, start: int, stop: int) -> bool:
-        """Return whether the range is the same on the disk. A sector may be dirty because of other bytes in it."""
+        """Return whether a byte range is durable. Its sectors may be dirty because of other bytes."""
         for sector in range(start // SECTOR_SIZE, -(-stop // SECTOR_SIZE)):
             durable = self.dirty.get(sector, self.lost.get(sector))
             if durable is not None:
@@ -158,17 +159,17 @@ _Node = _File | _Directory
 
 
 class SimulatedDisk(FileSystem):
-    """The file system of one machine.
+    """The file system of one machine. Set its attributes at any time to inject faults.
 
-    Set these attributes at any time to cause faults:
-
-    - ``syncs_to_fail``: this many syncs fail with EIO, if their path contains ``failing``
-    - ``drops_pages``: after a failed sync, the written data can still be read, but no later sync writes it, as on Linux
-    - ``is_full``: files cannot grow
-    - ``free_size``: the number of free bytes that the disk reports; it has no other effect
-    - ``sync_s``: the duration of a sync, for the code that schedules it
-    - ``cut_after``: the machine stops after this many more changes. Then nothing reaches the disk any more, until
-      `power_cut` or `kill`.
+    Attributes:
+        syncs_to_fail: The number of upcoming syncs that fail with EIO.
+        failing: Only syncs whose path contains this string fail.
+        drops_pages: Whether data stays readable after a failed sync, but is never written back, as on Linux.
+        is_full: Whether growing a file fails with ENOSPC.
+        free_size: The reported free space in bytes. It has no other effect.
+        sync_s: The sync latency in seconds, which the caller simulates.
+        cut_after: Power fails after this many more changes. Further changes raise `PowerCut` until `power_cut` or
+            `kill` is called.
     """
 
     def __init__(self, host: str = "simulated") -> None:
@@ -176,7 +177,7 @@ class SimulatedDisk(FileSystem):
         self._handles: dict[int, _File] = {}
         self._paths: dict[int, str] = {}
         self._next_handle = 3
-        #: The handles up to this one belong to processes that were killed.
+        #: Handles up to this one belong to killed processes.
         self._killed_handle = 0
         self._locks: set[str] = set()
         self._lock_handles: dict[int, str] = {}
@@ -189,9 +190,9 @@ class SimulatedDisk(FileSystem):
         self.free_size = DISK_SIZE
         self.sync_s = 0.0
         self.cut_after: int | None = None
-        #: How often the content of the disk has changed or was synced.
+        #: The number of modifications and syncs.
         self.changes = 0
-        #: How often the faults had an effect.
+        #: The number of injected errors.
         self.failed_syncs = 0
         self.refused_writes = 0
 
@@ -244,24 +245,24 @@ class SimulatedDisk(FileSystem):
         return [change for change in self.unsynced() if random.random() < 0.5]
 
     def crash(self, kept: Iterable[Unsynced] = ()) -> SimulatedDisk:
-        """Return the disk after a power cut that keeps exactly these unsynced changes. This one stays as it is."""
+        """Return a copy of the disk after a power cut that keeps exactly these unsynced changes."""
         disk = SimulatedDisk(self._host)
         disk.wall_seconds = self.wall_seconds
         disk.root = self.root.after_power_cut(frozenset(kept), {})
         return disk
 
     def power_cut(self, random: Random) -> None:
-        """End all processes, and lose some of the data that was not synced."""
+        """Kill all processes, and lose a random part of the unsynced data."""
         self.root = self.crash(self.draw(random)).root
         self.kill()
 
     def wipe(self) -> None:
-        """End all processes, and lose all files."""
+        """Kill all processes, and erase all files."""
         self.root = _Directory()
         self.kill()
 
     def kill(self) -> None:
-        """End all processes. Everything that they wrote is kept."""
+        """Kill all processes. Their writes survive in the page cache."""
         self._handles.clear()
         self._paths.clear()
         self._locks.clear()
@@ -272,13 +273,13 @@ class SimulatedDisk(FileSystem):
     # --- inspection ---------------------------------------------------------------------------------------------------
 
     def is_durable(self, path: str, start: int = 0, stop: int | None = None) -> bool:
-        """Return whether a range of a file, by default all of it, is certainly on the disk, and also its name."""
+        """Return whether a file's name and a byte range, by default the whole file, are durable."""
         node: _Node = self.root
         for part in _parts(path):
             if not isinstance(node, _Directory):
                 return False
             below = node.entries.get(part)
-            # Pending changes of the same name may still reach the disk instead.
+            # A pending change to the same name may still reach the disk instead.
             is_pending = node.pending and part in [name for name, _ in node.pending]
             if below is None or node.durable.get(part) is not below or is_pending:
                 return False
@@ -299,7 +300,7 @@ class SimulatedDisk(FileSystem):
         file.data[offset] ^= 1 << bit
 
     def put(self, path: str, offset: int, data: bytes) -> None:
-        """Write a part of a file durably, as if another program had done it."""
+        """Write to a file durably, bypassing fault injection."""
         file = self._file(path)
         stop = offset + len(data)
         file.write(data, offset)
@@ -308,13 +309,13 @@ class SimulatedDisk(FileSystem):
         file.durable_size = max(file.durable_size, stop)
 
     def cut(self, path: str, size: int) -> None:
-        """Cut a file to this size durably, as if another program had done it."""
+        """Truncate a file durably, bypassing fault injection."""
         file = self._file(path)
         file.resize(size)
         file.sync()
 
     def digest(self) -> bytes:
-        """Return a hash of all files, as processes see them."""
+        """Return a hash of the cached content of all files."""
         digest = hashlib.blake2b(digest_size=16)
         for path, file in _walk("", self.root):
             digest.update(path.encode() + b"\0" + len(file.data).to_bytes(8, "big") + file.data)
@@ -389,7 +390,7 @@ class SimulatedDisk(FileSystem):
         if handle in self._lock_handles:
             self._locks.discard(self._lock_handles.pop(handle))
         elif handle > self._killed_handle and not self._has_stopped:
-            # Otherwise, an object of a process that has ended closes its file late.
+            # Objects of a dead process may close their files late; ignore those.
             del self._handles[handle], self._paths[handle]
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
@@ -403,7 +404,7 @@ class SimulatedDisk(FileSystem):
         file.write(data, offset)
 
     def write_late(self, handle: int, data: bytes, offset: int) -> None:
-        """Add a part of a write that was interrupted by the end of the machine."""
+        """Apply part of a write that a power cut interrupted."""
         self._handles[handle].write(data, offset)
 
     def fdatasync(self, handle: int) -> None:
@@ -501,16 +502,9 @@ class SimulatedDisk(FileSystem):
         return self._host
 
 
-_PARTS: dict[str, tuple[str, ...]] = {}
-
-
+@functools.lru_cache(maxsize=10_000)
 def _parts(path: str) -> tuple[str, ...]:
-    parts = _PARTS.get(path)
-    if parts is None:
-        parts = tuple(part for part in PurePosixPath(path).parts if part != "/")
-        if len(_PARTS) < 10_000:
-            _PARTS[path] = parts
-    return parts
+    return tuple(part for part in PurePosixPath(path).parts if part != "/")
 
 
 def _walk(path: str, directory: _Directory) -> Iterator[tuple[str, _File]]:

@@ -1,6 +1,6 @@
-"""Draws the faults of a run from its seed, before the run begins.
+"""Derives the fault plan of a run from its seed.
 
-They are a plain list, so that a run can be repeated with fewer of them.
+The plan is a plain list, fixed before the run, so that `shrink` can replay subsets of it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,15 @@ from random import Random
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault. Times are in virtual seconds. ``value`` is its strength, ``number`` the seed of its random choices."""
+    """One planned fault.
+
+    Attributes:
+        kind: The type of fault, such as ``"partition"``. See docs/faults.md.
+        at: The start time, in virtual seconds.
+        duration: The duration, in virtual seconds.
+        value: The intensity. Its meaning depends on ``kind``.
+        number: The seed for the fault's random choices, such as its victim.
+    """
 
     kind: str
     at: float
@@ -25,7 +33,7 @@ class Fault:
 
 _Limits = tuple[float, float, float, float, int]
 
-#: For each kind: its probability, its maximum duration, the range of its strength, and the maximum number of faults.
+#: For each kind: its probability, maximum duration, lowest and highest intensity, and maximum count per run.
 KINDS: dict[str, _Limits] = {
     "partition": (0.6, 3.0, -2, 7, 4),
     "loss": (0.3, 3.0, 0.02, 0.3, 2),
@@ -57,19 +65,19 @@ KINDS: dict[str, _Limits] = {
     "wiped disk": (0.35, 0.5, 0, 1, 3),
     "edited list": (0.25, 1.0, 1, 3, 2),
 }
-#: These may also strike while the peers bootstrap.
+#: These may also occur during bootstrap.
 _EARLY = ("partition", "slow link", "kill", "pause", "misrouting", "wiped disk")
-#: The same for what only happens to programs with replicated objects.
-PROGRAM_KINDS: dict[str, _Limits] = {
+#: Like `KINDS`, for applications with replicated objects.
+APPLICATION_KINDS: dict[str, _Limits] = {
     "new program": (0.7, 1.0, 0, 1, 6),
     "altered state": (0.25, 0.0, 0, 1, 1),
 }
 
 
-def draw_faults(seed: int, seconds: float, *, with_programs: bool = False) -> list[Fault]:
-    """Return the faults of a seed, sorted by time. Each kind is on or off, and at least one is on."""
+def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -> list[Fault]:
+    """Return a seed's faults, sorted by time. Each run enables a random, non-empty subset of the kinds."""
     random = Random(f"{seed} faults")
-    possible = KINDS | PROGRAM_KINDS if with_programs else KINDS
+    possible = KINDS | APPLICATION_KINDS if with_applications else KINDS
     kinds = [kind for kind in possible if random.random() < possible[kind][0]] or [random.choice(list(possible))]
     faults = [fault for kind in kinds for fault in _draw_kind(kind, possible[kind], random, seconds)]
     return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.number))

@@ -1,7 +1,7 @@
-"""Causes the planned faults in a cluster, and heals everything at the end.
+"""Fault injection: applies a fault plan to a cluster, and heals all faults at the end.
 
-The victim of a fault is chosen when the fault begins, so that it is a peer that is running. A fault counts as delivered
-only when it has had an effect.
+The victim is chosen when a fault begins, so that it is a running peer. A fault counts as delivered only once it has had
+an effect.
 """
 
 from __future__ import annotations
@@ -22,51 +22,52 @@ from zmqraft.server.runtime.repair import begin_snapshot
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries
+from zmqraft.testing.simulator.applications import Applications
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
 from zmqraft.testing.simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
+from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.fault_plan import Fault
 from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.programs import Programs
-from zmqraft.testing.simulator.protocol_invariants import Violation
 
 __all__ = ["Faults"]
 
 #: New peers join only while the cluster has fewer peers than this.
 _PEERS_MAX = 7
-#: What a crash of zmq-raft leaves without data: the number of entries, and the size of each in bytes.
+#: Limits of a torn zmq-raft append: the number of entries without data, and the size of each in bytes.
 _UNWRITTEN_ENTRIES_MAX = 3
 _UNWRITTEN_SIZE_MAX = 600
 
 
 class Faults:
-    """Causes faults in a cluster. ``delivered`` counts the faults that had an effect, by kind."""
+    """Injects faults into a cluster. ``delivered`` counts those that had an effect, by kind."""
 
-    def __init__(self, cluster: SimulatedCluster, faults: list[Fault], programs: Programs | None = None) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, faults: list[Fault], applications: Applications | None = None
+    ) -> None:
         self.delivered: Counter[str] = Counter()
         self._begun: set[str] = set()
         self._cluster = cluster
         self._network = cluster.network
-        self._programs = programs
+        self._applications = applications
         self._over = False
-        # For each fault with a duration: its kind, and a function that returns whether it has had an effect.
-        self._notes: list[tuple[str, Callable[[], bool]]] = []
-        # When the peers that are down start again.
+        # For each fault with a duration: its kind, and a predicate for whether it has had an effect.
+        self._active: list[tuple[str, Callable[[], bool]]] = []
+        # The scheduled restart time of each stopped peer.
         self._starts: dict[str, float] = {}
-        # The kinds of faults that may never find an occasion.
-        self._impossible: set[str] = set()
-        # The peers with a damaged entry, and the index of that entry.
-        self._lost: dict[str, int] = {}
+        # The fault kinds whose preconditions may never be met.
+        self._optional: set[str] = set()
+        # The index of the corrupted entry, by peer id.
+        self._corrupted: dict[str, int] = {}
         self._failures: dict[str, int] = {}
         self._wipes_voter = False
-        # Power cuts that wait for an occasion: the action, the number of changes to the disk after it, and the
-        # duration.
+        # Power cuts that await an operation: its name, the number of disk changes after it, and the downtime.
         self._waiting: list[tuple[str, int, float]] = []
-        #: The client that asks for membership changes. It is created by the first one.
+        #: The client for membership changes, created on first use.
         self.operator: SimulatedClient | None = None
         cluster.on_end = self._ended
         cluster.on_refusal = self._refused
-        cluster.on_occasion = self._on_occasion
+        cluster.on_operation = self._on_operation
         for fault in faults:
             cluster.at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
@@ -83,20 +84,20 @@ class Faults:
         cluster.trace.note(cluster.now, f"*** {fault}")
         getattr(self, "_" + fault.kind.replace(" ", "_"))(fault, Random(fault.number))
 
-    def _last(
+    def _sustain(
         self,
         fault: Fault,
         begin: Callable[[], None],
         end: Callable[[], None],
-        has_come: Callable[[], bool] = lambda: True,
+        is_delivered: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Begin a fault now, and end it after its duration. If it has had no effect by then, let it go on."""
+        """Begin a fault, and end it after its duration. Extend it until it has had an effect."""
         begin()
 
         def over() -> None:
             if self._over:
                 return
-            if has_come():
+            if is_delivered():
                 self._cluster.trace.note(self._cluster.now, f"*** end of {fault.kind} (#{fault.number})")
                 end()
             else:
@@ -104,22 +105,22 @@ class Faults:
                 begin()
                 self._cluster.at(self._cluster.now + 0.2, over)
 
-        self._notes.append((fault.kind, has_come))
+        self._active.append((fault.kind, is_delivered))
         self._cluster.at(self._cluster.now + fault.duration, over)
 
     def _retry(self, fault: Fault) -> None:
-        """Try a fault again a little later. If it never becomes possible, that is no error."""
-        self._impossible.add(fault.kind)
+        """Retry a fault shortly. It is not an error if its preconditions are never met."""
+        self._optional.add(fault.kind)
         self._cluster.at(self._cluster.now + 0.15, lambda: self._begin(fault))
 
     def _counted(self, *counters: str) -> Callable[[], bool]:
-        """Return a function that says whether one of the network's counters has changed since now."""
+        """Return a predicate for whether any of these network counters has increased since this call."""
         counts = self._network.counts
         before = [counts[counter] for counter in counters]
         return lambda: any(counts[counter] > was for counter, was in zip(counters, before, strict=True))
 
     def _victim(self, random: Random) -> SimulatedPeer:
-        """Choose a running peer. Members are more likely than others, and the leader is the most likely."""
+        """Choose a running peer, weighted toward members and most of all the leader."""
         candidates, leader = self._cluster.alive, self._cluster.leader()
         if leader is not None:
             members = leader.running.raft.configuration
@@ -130,7 +131,6 @@ class Faults:
 
     def _partition(self, fault: Fault, random: Random) -> None:
         cluster, network = self._cluster, self._network
-
         attempts = 0
 
         def begin() -> None:
@@ -139,22 +139,22 @@ class Faults:
             ids = random.sample(cluster.ids, len(cluster.ids))
             if (leader := cluster.leader()) is not None and (attempts > 1 or random.random() < 0.75):
                 ids.sort(key=lambda peer_id: peer_id != leader.id)
-            network.cut |= self._ways(int(fault.value), ids)
+            network.cut |= self._partition_links(int(fault.value), ids)
             if leader is None or not leader.running.link_urls:
-                # A leader without links has no peers, so cut it off from the clients.
+                # A single-peer cluster has no links to cut, so isolate it from the clients.
                 network.cut |= {(name, ids[0]) for name in cluster.clients}
 
-        self._last(
-            fault,
-            begin,
-            lambda: network.heal(breaking=random.choice((0.0, 0.5, 1.0))),
-            self._counted("stalled"),
+        self._sustain(
+            fault, begin, lambda: network.heal(breaking=random.choice((0.0, 0.5, 1.0))), self._counted("stalled")
         )
 
     @staticmethod
-    def _ways(shape: int, ids: list[str]) -> set[tuple[str, str]]:
-        """Return the links to cut: one peer isolated (most often), two halves, a ring, one peer that cannot send, two
-        peers that cannot reach each other, one peer that cannot receive, or all links."""
+    def _partition_links(shape: int, ids: list[str]) -> set[tuple[str, str]]:
+        """Return the directed links to cut for a partition shape.
+
+        The shapes are: one isolated peer (up to 0), two halves (1), a ring (2), a peer that cannot send (3), one broken
+        pair (4), a peer that cannot receive (5), and all links.
+        """
         pairs = {(a, b) for a in ids for b in ids if a != b}
         if not pairs:
             return pairs
@@ -177,7 +177,7 @@ class Faults:
     def _rate_of(self, fault: Fault, attribute: str, counter: str) -> None:
         network = self._network
         values = itertools.chain((fault.value,), itertools.repeat(0.7))
-        self._last(
+        self._sustain(
             fault,
             lambda: setattr(network, attribute, next(values)),
             lambda: setattr(network, attribute, 0.0),
@@ -195,7 +195,7 @@ class Faults:
 
     def _delay(self, fault: Fault, random: Random) -> None:
         network = self._network
-        self._last(
+        self._sustain(
             fault,
             lambda: setattr(network, "delay_max", max(fault.value, 0.02)),
             lambda: setattr(network, "delay_max", 0.001),
@@ -203,7 +203,7 @@ class Faults:
         )
 
     def _slow_link(self, fault: Fault, random: Random) -> None:
-        """Slow down the links between a peer and all others or one other, in one or both directions."""
+        """Add latency between a peer and one or all other endpoints, in one or both directions."""
         network = self._network
         victim = self._victim(random).id
         others = [name for name in (*self._cluster.ids, *self._cluster.clients) if name != victim]
@@ -212,14 +212,11 @@ class Faults:
         ways = random.choice((1, 2, 3))
         slow = [(victim, other) for other in others if ways & 1] + [(other, victim) for other in others if ways & 2]
 
-        def begin() -> None:
-            network.slow.update(dict.fromkeys(slow, fault.value))
-
         def end() -> None:
             for way in slow:
                 network.slow.pop(way, None)
 
-        self._last(fault, begin, end)
+        self._sustain(fault, lambda: network.slow.update(dict.fromkeys(slow, fault.value)), end)
 
     def _reconnect(self, fault: Fault, random: Random) -> None:
         for _ in range(int(fault.value)):
@@ -229,7 +226,7 @@ class Faults:
             self.delivered["reconnect"] += 1
 
     def _misrouting(self, fault: Fault, random: Random) -> None:
-        """Let links of a peer lead to the wrong peers. The connections outlast the fault."""
+        """Route some of a peer's links to the wrong peer. Established connections outlast the fault."""
         network, source, ids = self._network, self._victim(random).id, self._cluster.ids
         wrong = random.choice(ids)
         links = [(source, target) for target in ids if target not in (source, wrong) and random.random() < 0.7]
@@ -243,16 +240,16 @@ class Faults:
             for link in links:
                 network.misrouted.pop(link, None)
 
-        self._last(fault, begin, end)
+        self._sustain(fault, begin, end)
 
     def _half_open(self, fault: Fault, random: Random) -> None:
-        """Let a firewall forget the connections of a peer. TCP keepalive notices that after the fault's duration."""
+        """Silently drop a peer's connections, like a firewall. TCP keepalive detects it after the duration."""
         self._network.forget(self._victim(random).id, fault.duration)
         self.delivered["half open"] += 1
 
     def _low_bandwidth(self, fault: Fault, random: Random) -> None:
         bandwidth, victim = self._network.bandwidth, self._victim(random).id
-        self._last(fault, lambda: bandwidth.update({victim: fault.value}), bandwidth.clear)
+        self._sustain(fault, lambda: bandwidth.update({victim: fault.value}), bandwidth.clear)
 
     # --- processes and machines ---------------------------------------------------------------------------------------
 
@@ -267,29 +264,29 @@ class Faults:
         if fault.value < 5:
             self._cut_power(victim.id, fault.duration)
             return
-        # Cut the power at the n-th change to the disk from now on, or a little later if there are not so many.
+        # Cut the power at the n-th disk change from now, or after a timeout if there are fewer.
         victim.disk.cut_after = int(fault.value) - 5
         incarnation = victim.incarnation
 
-        def at_last() -> None:
+        def on_timeout() -> None:
             if victim.incarnation == incarnation and not self._over:
                 self._cut_power(victim.id, fault.duration)
             elif not self.delivered["power cut"]:
-                # Another fault has ended the process before.
+                # Another fault stopped the process first.
                 self._begin(fault)
 
-        self._cluster.at(self._cluster.now + 0.3, at_last)
+        self._cluster.at(self._cluster.now + 0.3, on_timeout)
 
     def _power_cut_in_the_middle(self, fault: Fault, random: Random) -> None:
-        """Cut the power of the next peer that does a certain thing, after a few more changes to its disk."""
+        """Cut the power of the next peer that performs a chosen operation, a few disk changes into it."""
         what = random.choice(("election", "file", *2 * ("configuration", "truncation", "installation")))
-        # An installation takes the most changes.
+        # A snapshot installation makes the most disk changes.
         changes = fault.value * 2 if what == "installation" else fault.value
         self._waiting.append((what, int(changes), fault.duration))
-        # The occasion may never come.
-        self._impossible.add(fault.kind)
+        # The operation may never happen.
+        self._optional.add(fault.kind)
 
-    def _on_occasion(self, peer: SimulatedPeer, what: str) -> None:
+    def _on_operation(self, peer: SimulatedPeer, what: str) -> None:
         if what == "vote" and self._wipes_voter:
             self._wipes_voter = False
             self._cluster.at(self._cluster.now + 0.003, partial(self._wipe, peer, 0.0))
@@ -302,11 +299,11 @@ class Faults:
         self.delivered["power cut in the middle"] += 1
         incarnation = peer.incarnation
 
-        def at_last() -> None:
+        def on_timeout() -> None:
             if peer.incarnation == incarnation and not self._over:
                 self._cut_power(peer.id, seconds)
 
-        self._cluster.at(self._cluster.now + 0.05, at_last)
+        self._cluster.at(self._cluster.now + 0.05, on_timeout)
 
     def _cut_power(self, peer_id: str, seconds: float) -> None:
         self._cluster.power_cut(peer_id)
@@ -325,7 +322,7 @@ class Faults:
 
         def start() -> None:
             peer = cluster.peers[peer_id]
-            if self._starts.get(peer_id) == when and peer.engine is None and not peer.is_gone:
+            if self._starts.get(peer_id) == when and peer.engine is None and not peer.is_down_permanently:
                 del self._starts[peer_id]
                 cluster.start(peer_id)
                 self._started(peer)
@@ -333,8 +330,8 @@ class Faults:
         cluster.at(when, start)
 
     def _started(self, peer: SimulatedPeer) -> None:
-        if peer.engine is not None and self._lost.pop(peer.id, None) is not None:
-            # The peer has repaired the bit or asked the other peers, and `Invariants.log_opened` has found nothing
+        if peer.engine is not None and self._corrupted.pop(peer.id, None) is not None:
+            # The peer has repaired the entry locally or from other peers, and `Invariants.log_opened` found nothing
             # missing.
             self.delivered["flipped bit"] += 1
 
@@ -342,53 +339,55 @@ class Faults:
         if isinstance(failure, PowerCut):
             self.delivered["power cut"] += 1
             self._start_later(peer.id, 0.2)
-        elif self._is_excused(peer, failure):
+        elif self._is_injected_failure(peer, failure):
             self._start_later(peer.id, 0.3)
         else:
             raise Violation("failure", f"{peer.id} stopped: {failure}") from failure
 
-    def _is_excused(self, peer: SimulatedPeer, failure: BaseException) -> bool:
-        """Return whether a peer had to stop, because its disk has failed since the last call."""
+    def _is_injected_failure(self, peer: SimulatedPeer, failure: BaseException) -> bool:
+        """Return whether a disk error injected since the last call explains the failure."""
         failures = peer.disk.failed_syncs + peer.disk.refused_writes
         is_new = failures > self._failures.get(peer.id, 0)
         self._failures[peer.id] = failures
         return is_new and isinstance(failure, StorageError)
 
     def _refused(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        if isinstance(failure, CorruptionError) and self._is_doubtful(peer, failure):
-            self._mend(peer, failure)
-        elif self._is_excused(peer, failure):
+        if isinstance(failure, CorruptionError) and self._is_expected_corruption(peer, failure):
+            self._repair(peer, failure)
+        elif self._is_injected_failure(peer, failure):
             self._start_later(peer.id, 0.3)
         else:
-            raise Violation("refusal", f"{peer.id} does not start: {failure}") from failure
+            raise Violation("refusal", f"{peer.id} failed to start: {failure}") from failure
 
-    def _is_doubtful(self, peer: SimulatedPeer, failure: CorruptionError) -> bool:
-        """Return whether a peer rightly distrusts an entry: a bit in it has flipped, or a torn write looks the same."""
-        return peer.id in self._lost or not self._cluster.invariants.holds(peer.id, failure.index or 0)
+    def _is_expected_corruption(self, peer: SimulatedPeer, failure: CorruptionError) -> bool:
+        """Return whether a flipped bit, or a torn write that looks like one, explains the corruption."""
+        return peer.id in self._corrupted or not self._cluster.invariants.holds(peer.id, failure.index or 0)
 
-    def _mend(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
-        """Repair the log like `open_repaired`, with the committed entries or the snapshot of another peer."""
+    def _repair(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
+        """Repair the log like `open_repaired`, from another peer's committed entries or snapshot."""
         damage = find_corrupt_entries(failure, fs=peer.disk)
         if damage is None:
             raise Violation("refusal", f"{peer.id} cannot be repaired: {failure}") from failure
         others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, damage.last)]
         if others:
-            # If the disk is full or fails meanwhile, the peer tries again later.
+            # After a disk error, the next start retries the repair.
             with contextlib.suppress(StorageError, OSError):
-                self._mend_from(others[0], peer, damage)
-        # One bit may have damaged two entries, or no peer can help yet. Then the peer tries again.
+                self._repair_from(others[0], peer, damage)
+        # The next start also retries if the bit corrupted two entries, or if no peer has the data yet.
         self._start_later(peer.id, 0.1)
 
-    def _mend_from(self, other: SimulatedPeer, peer: SimulatedPeer, damage: CorruptEntries) -> None:
+    def _repair_from(self, other: SimulatedPeer, peer: SimulatedPeer, damage: CorruptEntries) -> None:
         if other.log.first_index <= damage.first:
-            is_whole = False
+            is_repaired = False
             try:
-                is_whole = repair_entries(damage.path, other.log.read(damage.first, damage.last, 1 << 20), fs=peer.disk)
+                is_repaired = repair_entries(
+                    damage.path, other.log.read(damage.first, damage.last, 1 << 20), fs=peer.disk
+                )
             finally:
-                if not is_whole:
-                    self._cluster.invariants.log_cut(peer.id)
+                if not is_repaired:
+                    self._cluster.invariants.log_repaired(peer.id)
             return
-        self._cluster.invariants.log_cut(peer.id)
+        self._cluster.invariants.log_repaired(peer.id)
         snapshot = other.log.snapshot
         peers = None if snapshot.context.peers is None else (snapshot.context.peers_index, snapshot.context.peers)
         requests = requests_up_to(other.log, snapshot.index, in_full=True)
@@ -400,16 +399,16 @@ class Faults:
         writer.finish().close()
 
     def _new_program(self, fault: Fault, random: Random) -> None:
-        """Replace the program of a peer by the old or the new one. Other peers only restart."""
+        """Restart a peer, with the old or new application version if it runs one."""
         victim = self._victim(random)
-        if self._programs is not None:
-            self._programs.change(victim, random)
+        if self._applications is not None:
+            self._applications.change(victim, random)
         self._cluster.kill(victim.id)
         self.delivered["new program"] += 1
         self._start_later(victim.id, fault.duration)
 
     def _altered_state(self, fault: Fault, random: Random) -> None:
-        if self._programs is None or not self._programs.alter(self._victim(random)):
+        if self._applications is None or not self._applications.alter(self._victim(random)):
             self._retry(fault)
         else:
             self.delivered["altered state"] += 1
@@ -422,10 +421,10 @@ class Faults:
     # --- disks --------------------------------------------------------------------------------------------------------
 
     def _wiped_disk(self, fault: Fault, random: Random) -> None:
-        """Replace the disk of a peer, now or right after its next vote, if the others can elect a leader without it."""
+        """Wipe a peer's disk, now or right after its next vote, provided that the others form a quorum."""
         if fault.value < 0.3:
             self._wipes_voter = True
-            self._impossible.add(fault.kind)
+            self._optional.add(fault.kind)
         elif not self._wipe(self._victim(random), fault.duration):
             self._retry(fault)
 
@@ -435,15 +434,15 @@ class Faults:
         known = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
         if (
             self._over
-            or self._lost
+            or self._corrupted
             or victim.engine is None
             or not (self.operator is None or self.operator.is_idle)
             or not all(is_quorum(rest, each.voters) and min(map(len, each.voters)) > 1 for each in known)
         ):
             return False
         if len(victim.settings.peers) == 1:
-            # A peer that lists only itself has nobody to ask.
-            cluster.edit_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
+            # A peer that lists only itself could not rejoin.
+            cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
         cluster.wipe(victim.id)
         self.delivered["wiped disk"] += 1
         self._start_later(victim.id, seconds)
@@ -460,7 +459,7 @@ class Faults:
         def begin() -> None:
             nonlocal victim, before
             if victim.disk.sync_s and self._cluster.alive:
-                # Nothing has come of it: the peer has nothing to write, or another fault has stopped it.
+                # No effect so far: the peer has nothing to write, or another fault stopped it.
                 end()
                 victim = self._victim(random)
                 before = victim.slow_iterations
@@ -469,12 +468,12 @@ class Faults:
         def end() -> None:
             victim.disk.sync_s = 0.0
 
-        self._last(fault, begin, end, lambda: victim.slow_iterations > before)
+        self._sustain(fault, begin, end, lambda: victim.slow_iterations > before)
 
     _hanging_disk = _slow_disk
 
     def _failed_sync(self, fault: Fault, random: Random) -> None:
-        """Let the next sync fail, or the next sync of the state file. If there is none in time, let any sync fail."""
+        """Fail the next sync, or the next sync of the state file. Fall back to any sync after the duration."""
         peers = self._cluster.peers.values()
         before = sum(peer.disk.failed_syncs for peer in peers)
         failing = itertools.chain((random.choice(("", "raft.pers")),), itertools.repeat(""))
@@ -483,10 +482,10 @@ class Faults:
             if self._cluster.alive:
                 disk = self._victim(random).disk
                 disk.syncs_to_fail, disk.failing = 1, next(failing)
-                # Linux drops the pages too: see `SimulatedDisk`.
+                # As Linux does; see `SimulatedDisk`.
                 disk.drops_pages = fault.value < 0.5
 
-        self._last(fault, begin, lambda: None, lambda: sum(peer.disk.failed_syncs for peer in peers) > before)
+        self._sustain(fault, begin, lambda: None, lambda: sum(peer.disk.failed_syncs for peer in peers) > before)
 
     def _full_disk(self, fault: Fault, random: Random) -> None:
         peers = self._cluster.peers.values()
@@ -496,20 +495,20 @@ class Faults:
             for peer in peers:
                 peer.disk.is_full = False
 
-        is_again = False
+        is_retry = False
 
         def begin() -> None:
-            nonlocal is_again
+            nonlocal is_retry
             alive = self._cluster.alive
-            # Writes are refused only where a file has to grow. If none had to, fill the disks of all peers.
-            for peer in [self._victim(random)] if alive and not is_again else alive:
+            # Only writes that grow a file fail. If there were none, fill all disks.
+            for peer in [self._victim(random)] if alive and not is_retry else alive:
                 peer.disk.is_full = True
-            is_again = True
+            is_retry = True
 
-        self._last(fault, begin, end, lambda: sum(peer.disk.refused_writes for peer in peers) > before)
+        self._sustain(fault, begin, end, lambda: sum(peer.disk.refused_writes for peer in peers) > before)
 
     def _little_room(self, fault: Fault, random: Random) -> None:
-        """Let some or all disks be nearly full. The leader must then hand over, or refuse updates for a while."""
+        """Report low free space on some disks. The leader must transfer leadership or reject updates."""
         peers = list(self._cluster.peers.values())
         disks = [peer.disk for peer in random.sample(peers, random.randint(1, len(peers)))]
 
@@ -517,50 +516,50 @@ class Faults:
             for disk in disks:
                 disk.free_size = size
 
-        self._last(fault, lambda: set_free_size(0), lambda: set_free_size(DISK_SIZE))
+        self._sustain(fault, lambda: set_free_size(0), lambda: set_free_size(DISK_SIZE))
 
     def _foreign_crash(self, fault: Fault, random: Random) -> None:
-        """Leave the data of a peer as if zmq-raft had run on it and crashed while appending."""
+        """Leave a peer's files as if zmq-raft had crashed during an append."""
         victim = self._victim(random)
         if victim.in_iteration or victim.log.is_syncing or victim.disk.is_faulty:
             self._retry(fault)
             return
         self._cluster.close(victim.id)
         data, capacity = victim.settings.data, victim.settings.index_file_capacity
-        self.delivered["foreign crash"] += _leave_as_crash(victim.disk, str(data.log_path), capacity, random)
+        self.delivered["foreign crash"] += _simulate_zmq_raft_crash(victim.disk, str(data.log_path), capacity, random)
         self._start_later(victim.id, fault.duration)
 
     def _flipped_bit(self, fault: Fault, random: Random) -> None:
-        """Flip a bit in a committed entry, its checksum or its offset, on a stopped peer. All others have the entry."""
+        """Kill a peer, and flip a bit in the data, checksum or offset of a fully replicated entry."""
         cluster = self._cluster
         committed = len(cluster.invariants.committed)
         victim = self._victim(random)
-        # Damage below the snapshot does no harm, so choose an entry above it.
+        # Corruption before the snapshot is harmless, so choose a later entry.
         index = random.randint(min(victim.log.first_index, max(committed, 1)), max(committed, 1))
         others = [peer for peer in cluster.peers.values() if peer is not victim]
-        spot = victim.log.spot_of(index)
+        location = victim.log.locate(index)
         if (
-            self._lost
-            or spot is None
+            self._corrupted
+            or location is None
             or len(others) < 2
-            # The leader may already count on what the victim has acknowledged.
+            # The leader may already have counted the victim's uncommitted entries.
             or len(cluster.invariants.logs[victim.id]) > committed
             or not all(cluster.invariants.holds(peer.id, index) for peer in cluster.peers.values())
         ):
             self._retry(fault)
             return
-        path, start, stop = spot
-        places = random.choice([range(start, stop), *victim.log.bookkeeping_of(index)])
+        path, start, stop = location
+        places = random.choice([range(start, stop), *victim.log.slot_ranges(index)])
         cluster.kill(victim.id)
         victim.disk.flip(path, random.choice(places), random.randrange(8))
-        self._lost[victim.id] = index
+        self._corrupted[victim.id] = index
         self._start_later(victim.id, fault.duration)
 
     # --- clocks -------------------------------------------------------------------------------------------------------
 
     def _clock_rate(self, fault: Fault, random: Random) -> None:
         cluster, clock = self._cluster, self._victim(random).clock
-        self._last(fault, lambda: clock.set_rate(fault.value, cluster.now), lambda: clock.set_rate(1.0, cluster.now))
+        self._sustain(fault, lambda: clock.set_rate(fault.value, cluster.now), lambda: clock.set_rate(1.0, cluster.now))
 
     def _clock_step(self, fault: Fault, random: Random) -> None:
         clock = self._victim(random).clock
@@ -571,7 +570,7 @@ class Faults:
         def end() -> None:
             clock.wall_step -= fault.value
 
-        self._last(fault, begin, end)
+        self._sustain(fault, begin, end)
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
@@ -587,12 +586,12 @@ class Faults:
             requests.append(each.compactor.request(force=False, install=False))
             each.wake()
 
-        self._notes.append(("compaction", lambda: any(each.done() and each.exception() is None for each in requests)))
-        # The process may end before the compaction is done.
-        self._impossible.add(fault.kind)
+        self._active.append(("compaction", lambda: any(each.done() and each.exception() is None for each in requests)))
+        # The process may stop before the compaction finishes.
+        self._optional.add(fault.kind)
 
     def _change_of_members(self, fault: Fault, random: Random) -> None:
-        """Change the members to a random set, which may include new peers and peers that were removed before."""
+        """Change the membership to a random set, which may include new and previously removed peers."""
         cluster, leader = self._cluster, self._cluster.leader()
         if (
             leader is None
@@ -607,15 +606,15 @@ class Faults:
             new = str(len(cluster.ids) + 1)
             cluster.add(new, sorted(voters))
             cluster.start(new)
-        # Choose only peers that know all members. Others may ignore the members that they do not know
-        # (docs/protocol.md, "Elections and commits").
+        # Choose only peers that know all members, because a peer may ignore unknown ones (docs/protocol.md, "Elections
+        # and commits").
         candidates = [peer.id for peer in cluster.alive if voters <= {peer.id, *peer.running.raft.configuration.urls}]
         ids = sorted(random.sample(candidates, min(int(fault.value), len(candidates))))
         self._operator().change_members(ids)
         self.delivered["change of members"] += 1
 
     def _edited_list(self, fault: Fault, random: Random) -> None:
-        """Grow the cluster as a deployment does: start new peers with a list of all, and restart the others with it."""
+        """Grow the cluster like a rolling deployment: start new peers with the full list, then restart the rest."""
         cluster = self._cluster
         if not cluster.invariants.committed:
             self._retry(fault)
@@ -632,7 +631,7 @@ class Faults:
                 self._start_later(peer.id, 0.05)
 
         for peer_id in old:
-            cluster.edit_list(peer_id, old + new)
+            cluster.set_peer_list(peer_id, old + new)
             cluster.at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
         self.delivered["edited list"] += 1
 
@@ -659,8 +658,8 @@ class Faults:
 
     # --- healing ------------------------------------------------------------------------------------------------------
 
-    def _leave_one(self) -> None:
-        """Sometimes leave one peer down, if the others are still a healthy quorum (see `run.py`)."""
+    def _maybe_keep_one_down(self) -> None:
+        """Sometimes keep one peer down permanently, if the rest form a healthy quorum."""
         cluster, random = self._cluster, Random(f"{self._cluster.seed} heal")
         if random.random() < 0.6:
             return
@@ -674,20 +673,20 @@ class Faults:
             and not self.delivered["edited list"]
             and all(is_quorum(rest, configuration.voters) for configuration in known)
         ):
-            victim.is_gone = True
+            victim.is_down_permanently = True
             if victim.engine is not None:
                 cluster.kill(victim.id)
             cluster.trace.note(cluster.now, f"*** {victim.id} does not come back")
 
     def heal(self) -> None:
-        """End all faults, and start all peers that are down, except for one at times."""
+        """End all faults, and restart the stopped peers, except possibly one."""
         self._over = True
-        for kind, has_come in self._notes:
-            self.delivered[kind] += has_come()
-        self._notes.clear()
+        for kind, is_delivered in self._active:
+            self.delivered[kind] += is_delivered()
+        self._active.clear()
         cluster, network = self._cluster, self._network
         cluster.trace.note(cluster.now, "*** everything heals")
-        self._leave_one()
+        self._maybe_keep_one_down()
         network.loss = network.reply_loss = network.duplicates = 0.0
         network.delay_max = 0.001
         network.slow.clear()
@@ -701,28 +700,28 @@ class Faults:
             peer.paused_until = 0.0
             peer.clock.set_rate(1.0, cluster.now)
             peer.clock.wall_step = 0.0
-            if peer.engine is None and not peer.is_gone:
+            if peer.engine is None and not peer.is_down_permanently:
                 self._start_later(peer.id, 0.01)
             elif peer.engine is not None:
                 peer.wake()
 
     @property
-    def all_have_come(self) -> bool:
-        """Whether each kind of fault that has begun has had an effect."""
-        come = {kind for kind, has_come in self._notes if has_come()}
-        return self._begun - self._impossible <= come | {kind for kind, count in self.delivered.items() if count}
+    def all_delivered(self) -> bool:
+        """Whether every fault kind that has begun has had an effect."""
+        delivered = {kind for kind, is_delivered in self._active if is_delivered()}
+        return self._begun - self._optional <= delivered | {kind for kind, count in self.delivered.items() if count}
 
     @property
     def undelivered(self) -> list[str]:
-        """The kinds of faults that have begun, but never had an effect."""
-        return sorted(self._begun - self._impossible - {kind for kind, count in self.delivered.items() if count})
+        """The fault kinds that have begun, but had no effect."""
+        return sorted(self._begun - self._optional - {kind for kind, count in self.delivered.items() if count})
 
 
-def _leave_as_crash(disk: SimulatedDisk, log_path: str, capacity: int, random: Random) -> bool:
-    """Leave the end of a closed log as zmq-raft leaves it after a crash. Return False if the log has no files.
+def _simulate_zmq_raft_crash(disk: SimulatedDisk, log_path: str, capacity: int, random: Random) -> bool:
+    """Leave the tail of a closed log as a zmq-raft crash would. Return False if the log has no files.
 
-    zmq-raft writes no checksums. Its new files get their name before they are complete, and its files grow before they
-    get their data. No acknowledged entry is affected. See docs/protocol.md, "Index files".
+    zmq-raft writes no checksums, names new files before they are complete, and extends files before writing their data.
+    No acknowledged entry is affected. See docs/protocol.md, "Index files".
     """
     directory = LogDirectory(disk, log_path)
     files = directory.index_files()
@@ -731,25 +730,19 @@ def _leave_as_crash(disk: SimulatedDisk, log_path: str, capacity: int, random: R
     newest = IndexFile.open(files[-1][1], fs=disk)
     try:
         if newest.count == newest.capacity:
-            _begin_a_file(disk, directory, newest.last_index + 1, capacity, random)
+            # The next file exists, but its header is incomplete.
+            file = directory.create_file(newest.last_index + 1, capacity)
+            file.close()
+            disk.cut(file.path, random.randrange(file.data_offset))
         else:
-            _append_nothing(disk, newest, random)
+            _append_without_data(disk, newest, random)
     finally:
         newest.close()
     return True
 
 
-def _begin_a_file(
-    disk: SimulatedDisk, directory: LogDirectory, first_index: int, capacity: int, random: Random
-) -> None:
-    """Create the next file, but without a complete header."""
-    file = directory.create_file(first_index, capacity)
-    file.close()
-    disk.cut(file.path, random.randrange(file.data_offset))
-
-
-def _append_nothing(disk: SimulatedDisk, file: IndexFile, random: Random) -> None:
-    """Add offsets of entries and extend the file, but leave out the data."""
+def _append_without_data(disk: SimulatedDisk, file: IndexFile, random: Random) -> None:
+    """Write entry offsets and extend the file, but omit the data."""
     count = random.randint(1, min(_UNWRITTEN_ENTRIES_MAX, file.capacity - file.count))
     ends = []
     end = file.data_size

@@ -1,14 +1,14 @@
-"""Checks the invariants of Raft and the promises of peers to clients and to each other, after every event.
+"""The Raft safety properties and zmqraft's durability guarantees, checked after every event.
 
-They include those of figure 3 of the Raft paper. docs/faults.md, "Invariants", lists them. The checks do not trust what
-a peer says about itself if they can look at its disk, or at what all peers did before. A broken invariant raises
-`Violation`.
+They include figure 3 of the Raft paper, and are listed in docs/faults.md, "Invariants". Where possible, the checks use
+the simulated disk and the cluster's history rather than a peer's own state. A failed check raises `Violation`.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
+import operator
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,8 +23,9 @@ from zmqraft.core.raft import Role
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, decode_json, decode_uint
 from zmqraft.server.engine.engine import Engine
 from zmqraft.testing.simulator.disk import SimulatedDisk
+from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import ProtocolInvariants, Violation
+from zmqraft.testing.simulator.protocol_invariants import ProtocolInvariants
 
 #: The maximum number of uncommitted updates that a leader accepts in its term.
 UNCOMMITTED_MAX = 8
@@ -51,7 +52,7 @@ def fingerprints(batch: EntryBatch) -> list[Fingerprint]:
 
 
 class Agreement:
-    """What must hold in every cluster: each term has one leader, and all peers commit the same entries."""
+    """Checks election safety and state machine safety. Needs no access to disks."""
 
     def __init__(self) -> None:
         #: The leader of each term.
@@ -64,16 +65,16 @@ class Agreement:
         self._seen: dict[str, tuple[int, int]] = {}
 
     def restarted(self, peer_id: str) -> None:
-        """Record that a peer has a new process. Its commit index may go back, its term may not."""
+        """Record a restart, after which the commit index may regress, but the term may not."""
         self._seen[peer_id] = (self._seen.get(peer_id, (0, 0))[0], 0)
 
     def check_state(self, peer_id: str, engine: Engine) -> int:
-        """Check the term, the indexes and the role of a peer. Return its commit index at the last call."""
+        """Check a peer's term, indexes and role, and return its previous commit index."""
         raft, seen = engine.raft, self._seen.get(peer_id, (0, 0))
         term, commit_index = raft.current_term, raft.commit_index
         if term < seen[0] or commit_index < seen[1]:
             raise Violation(
-                "monotony", f"{peer_id} went back from {seen} to {(term, commit_index)} (term, commit index)"
+                "monotony", f"{peer_id}: (term, commit index) regressed from {seen} to {term, commit_index}"
             )
         self._seen[peer_id] = (term, commit_index)
         if not engine.last_applied <= commit_index <= raft.log.last_index:
@@ -85,7 +86,7 @@ class Agreement:
         return seen[1]
 
     def check_committed(self, peer_id: str, index: int, found: Fingerprint) -> bool:
-        """Check an entry that a peer has committed (state machine safety). Return whether it is the first peer."""
+        """Check state machine safety for a committed entry. Return whether no peer had committed it before."""
         if index <= len(self.committed):
             if self.committed[index - 1] != found:
                 raise Violation(
@@ -104,7 +105,7 @@ class Agreement:
         return True
 
     def update_acknowledged(self, request_id: bytes, index: int) -> None:
-        """Check that an update is committed at the index that a client was told."""
+        """Check that an update is committed at its acknowledged index."""
         where = self.indexes.get(request_id)
         if where != index:
             raise Violation(
@@ -113,8 +114,8 @@ class Agreement:
 
 
 @dataclass(slots=True)
-class _Known:
-    """What is known about one peer, whether it is running or not."""
+class _PeerModel:
+    """The checker's model of one peer. It persists across restarts."""
 
     #: The log as it was written, starting with entry 1.
     log: list[Fingerprint]
@@ -126,61 +127,59 @@ class _Known:
     matches: dict[str, tuple[Progress, int]] = field(default_factory=dict)
     #: The votes by term.
     votes: dict[int, str] = field(default_factory=dict)
-    #: Whether the peer may vote, and the log on the disk that it has lost. Leaders may still count on those entries.
+    #: Whether the peer may vote, and its log before a disk wipe. Leaders may still count those entries.
     is_admitted: bool = False
     lost_log: list[Fingerprint] = field(default_factory=list)
-    #: The peers that have responded to it since it got its disk.
+    #: The peers that have responded to it since its last disk wipe.
     responders: set[str] = field(default_factory=set)
-    #: When the last turn that changed the log began.
+    #: The start time of the last iteration that changed the log.
     written_at: float | None = None
-    #: For a peer that is down: the number of entries that were certainly on its disk.
+    #: For a stopped peer: the number of durable entries.
     held: int = 0
-    #: While a snapshot is being installed: the number of entries that the installation does not change.
+    #: During a snapshot installation: the number of entries that it leaves unchanged.
     replacing: int | None = None
-    #: What was found to be durable, and the disk and the number of its changes at that time.
+    #: A cache of durable entries and files, valid for one disk and change count.
     durable: set[int | str] = field(default_factory=set)
     durable_at: tuple[SimulatedDisk, int] | None = None
 
 
 class Invariants(Agreement):
-    """Everything that is known about all peers so far."""
+    """Checks all invariants against the history of the cluster. ``peers`` may grow later."""
 
     def __init__(self, peers: Mapping[str, SimulatedPeer]) -> None:
-        """Peers may be added to ``peers`` later."""
         super().__init__()
         self._peers = peers
-        # For each committed entry, the earliest term in which it is known to be committed.
+        # For each committed entry, the earliest term in which it was seen committed.
         self._commit_terms: list[int] = []
         #: The log of each peer as it was written, starting with entry 1.
         self.logs: dict[str, list[Fingerprint]] = {}
-        self._known: dict[str, _Known] = {}
+        self._models: dict[str, _PeerModel] = {}
         # For log matching: the entry with each index and term, and the entry before it.
         self._entries: dict[tuple[int, int], tuple[Fingerprint, Fingerprint | None]] = {}
         # The entries with joint configurations, and the peers that each removes.
         self._joint: dict[Fingerprint, set[str]] = {}
-        #: The request ids of the membership changes that clients have asked for.
+        #: The request ids of the membership changes requested by clients.
         self.requested_changes: set[bytes] = set()
         self._first_members: dict[str, str] = {}
-        #: The configuration that each peer used last.
+        #: Each peer's latest configuration.
         self.configurations: dict[str, ClusterConfiguration] = {}
-        # By index: the first peer that has applied the entry, and its state then.
+        # By index: the first peer to apply the entry, and its resulting state.
         self._states: dict[int, tuple[str, object]] = {}
-        self.conduct = ProtocolInvariants()
-        #: How much was checked, to notice runs that check nothing.
+        self.protocol = ProtocolInvariants()
+        #: The number of acknowledged updates, and their highest index.
         self.acknowledged = 0
         self.acknowledged_until = 0
-        self.replies = 0
 
     # --- logs ---------------------------------------------------------------------------------------------------------
 
     def log_opened(self, peer: SimulatedPeer) -> None:
-        """Check that the log of a peer that has started contains everything that was durable."""
-        known = self._known.get(peer.id)
+        """Check that a restarted peer's log contains every entry that was durable."""
+        known = self._models.get(peer.id)
         if known is None:
-            known = self._known[peer.id] = _Known(self.logs.setdefault(peer.id, []))
+            known = self._models[peer.id] = _PeerModel(self.logs.setdefault(peer.id, []))
         log = known.log
         before, first = list(log), peer.log.first_index
-        # The snapshot stands for the entries before the first one.
+        # The snapshot covers the entries before the first one.
         log[:] = self.committed[: first - 1]
         if len(log) < first - 1:
             raise Violation(
@@ -192,30 +191,30 @@ class Invariants(Agreement):
         held, known.held = known.held, 0
         if len(log) < held or log[:held] != before[:held]:
             raise Violation(
-                "durability", f"{peer.id} had {held} entries on disk, but now has {len(log)}, or other ones"
+                "durability", f"{peer.id} lost or changed some of {held} durable entries; it has {len(log)}"
             )
         known.applied = peer.log.snapshot.index
         self.restarted(peer.id)
         self.configurations[peer.id] = peer.running.raft.configuration
 
     def wiped(self, peer_id: str) -> None:
-        """Record that a stopped peer has lost its disk. Its votes still bind it."""
-        old = self._known[peer_id]
+        """Record that a stopped peer has lost its disk. Its earlier votes remain binding."""
+        old = self._models[peer_id]
         self.logs[peer_id] = []
         lost_log = old.log[: old.held] if old.is_admitted else old.lost_log
-        self._known[peer_id] = _Known(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
+        self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
         self._seen.pop(peer_id, None)
 
     def responded(self, peer_id: str, responder_id: str) -> None:
         """Record that a response has reached a peer."""
-        self._known[peer_id].responders.add(responder_id)
+        self._models[peer_id].responders.add(responder_id)
 
     def is_admitted(self, peer_id: str) -> bool:
-        """Return whether a peer may vote, or could when it last ran."""
-        return peer_id in self._known and self._known[peer_id].is_admitted
+        """Return whether a peer may vote, as of its latest iteration."""
+        return peer_id in self._models and self._models[peer_id].is_admitted
 
-    def _check_admission(self, peer: SimulatedPeer, known: _Known) -> None:
-        """Check that a peer that is admitted cannot break a promise on which anybody still relies."""
+    def _check_admission(self, peer: SimulatedPeer, known: _PeerModel) -> None:
+        """Check that admitting a peer cannot break a vote or acknowledgment that others still rely on."""
         raft = peer.running.raft
         others = {other.id: other.running.raft for other in self._peers.values() if other.engine and other is not peer}
         for term, candidate_id in known.votes.items():
@@ -228,13 +227,13 @@ class Invariants(Agreement):
                 raise Violation("admission", f"{peer.id} could vote again in term {term}")
         has_first_members = raft.is_configuration_known and not raft.configurations.current_index
         if has_first_members and self._first_members not in ({}, raft.configuration.urls):
-            raise Violation("admission", f"{peer.id} takes {sorted(raft.configuration.urls)} for the first members")
-        # The candidate above is rarely there, so also check that none could be. Members that change blur this.
+            raise Violation("admission", f"{peer.id} has the wrong initial members {sorted(raft.configuration.urls)}")
+        # Such a candidate is rare, so also check that none could exist. This only works without membership changes.
         has_recovered = raft.role is Role.FOLLOWER and known.lost_log and not self._joint
-        unheard = raft.configuration.urls.keys() - {peer.id, *known.responders}
-        if has_recovered and unheard and not peer.running.admission.record.founders:
-            raise Violation("admission", f"{peer.id} is admitted without knowing the terms of {sorted(unheard)}")
-        # Leaders of earlier terms cannot commit any more.
+        unconfirmed = raft.configuration.urls.keys() - {peer.id, *known.responders}
+        if has_recovered and unconfirmed and not peer.running.admission.record.founders:
+            raise Violation("admission", f"{peer.id} is admitted without knowing the terms of {sorted(unconfirmed)}")
+        # Leaders of earlier terms can no longer commit.
         logs = [
             self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term
         ]
@@ -242,22 +241,23 @@ class Invariants(Agreement):
         if any(log[index : index + 1] == known.lost_log[index : index + 1] != [] for log in (self.committed, *logs)):
             raise Violation("admission", f"{peer.id} is admitted without entry {index + 1}, which it had acknowledged")
 
-    def log_cut(self, peer_id: str) -> None:
-        """Record that the repair of a stopped peer's log may have removed entries that were never committed."""
-        pairs = zip(self.logs[peer_id], self.committed, strict=False)
-        committed = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
-        known = self._known[peer_id]
-        known.held = min(known.held, committed)
+    def log_repaired(self, peer_id: str) -> None:
+        """Record that repairing a stopped peer's log may have removed uncommitted entries."""
+        known = self._models[peer_id]
+        known.held = min(known.held, self._committed_prefix(known.log))
+
+    def _committed_prefix(self, log: list[Fingerprint]) -> int:
+        """Return the number of leading entries of a log that are committed."""
+        return sum(itertools.takewhile(bool, map(operator.eq, log, self.committed)))
 
     def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
-        """Check log matching (section 5.3): an index and a term identify an entry and the one before it."""
-        known = self._known[peer.id]
+        """Check log matching (Raft, §5.3): an index and a term identify an entry and its predecessor."""
+        known = self._models[peer.id]
         log, known.written_at = known.log, peer.iteration_began
         if batch.first_index != len(log) + 1:
             raise Violation("gap", f"{peer.id} appends entry {batch.first_index} after entry {len(log)}")
         previous = log[-1] if log else None
-        index = batch.first_index
-        first_new = batch.first_index
+        index = first_new = batch.first_index
         for found in fingerprints(batch):
             if (index, found.term) in self._entries:
                 first_new = index + 1
@@ -265,7 +265,7 @@ class Invariants(Agreement):
             if other[0] != found or (other[1] != previous and index > 1):
                 raise Violation("log matching", f"{peer.id} has {found} at {index}, but another peer had {other[0]}")
             if previous is not None and found.term < previous.term:
-                raise Violation("terms", f"the terms of {peer.id} go back at {index}")
+                raise Violation("terms", f"the terms of {peer.id} decrease at {index}")
             log.append(found)
             previous = found
             index += 1
@@ -274,14 +274,14 @@ class Invariants(Agreement):
             self._config_appended(peer, at, decode_json(batch.payload(position)), is_new=at >= first_new)
 
     def _config_appended(self, peer: SimulatedPeer, index: int, value: object, *, is_new: bool) -> None:
-        """Check that the joint configuration is committed before the final one is appended (section 6)."""
-        log, configs = self._known[peer.id].log, self._known[peer.id].configs
+        """Check that the joint configuration is committed before the final one is appended (Raft, §6)."""
+        log, configs = self._models[peer.id].log, self._models[peer.id].configs
         if isinstance(value, dict):
             self._joint[log[index - 1]] = (joint := ClusterConfiguration.from_value(value)).removed
             if is_new and log[index - 1].request_id not in self.requested_changes:
                 removed = {peer_id for entry in log for peer_id in self._joint.get(entry, ())}
                 if unwanted := removed & (dict(joint.peers).keys() ^ dict(joint.old or ()).keys()):
-                    raise Violation("promotion", f"{peer.id} removes or re-adds {sorted(unwanted)} by itself")
+                    raise Violation("promotion", f"{peer.id} removes or re-adds {sorted(unwanted)} without a request")
         elif is_new and configs and log[configs[-1] - 1] in self._joint:
             committed = max(len(self.committed), peer.running.raft.commit_index)
             if configs[-1] > committed:
@@ -291,12 +291,12 @@ class Invariants(Agreement):
         configs.append(index)
 
     def log_truncated(self, peer: SimulatedPeer, index: int) -> None:
-        """Check that a follower never truncates a committed entry (section 5.4).
+        """Check that a follower never truncates a committed entry (Raft, §5.4).
 
-        A leader of a later term has every committed entry. A leader of an earlier term may lack some, and a peer that
-        does not know the later term yet may follow it.
+        The exception is a follower that has not seen the term of the commit yet. It may still follow a stale leader,
+        which can lack the entry.
         """
-        known, committed = self._known[peer.id], self.committed
+        known, committed = self._models[peer.id], self.committed
         log, known.written_at = known.log, peer.iteration_began
         term = peer.running.raft.current_term
         is_committed = index < min(len(log), len(committed)) and log[index] == committed[index]
@@ -308,12 +308,10 @@ class Invariants(Agreement):
         known.configs = [at for at in known.configs if at <= index]
 
     def log_replaced(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
-        """Check a snapshot that is installed: its entries are committed. The log keeps the entries after the snapshot
-        if it has the snapshot's last entry."""
-        known, index = self._known[peer.id], snapshot.index
+        """Check that an installed snapshot is committed, and that a matching log keeps its suffix."""
+        known, index = self._models[peer.id], snapshot.index
         log, known.written_at = known.log, peer.iteration_began
-        pairs = zip(log, self.committed, strict=False)
-        known.replacing = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
+        known.replacing = self._committed_prefix(log)
         if index > len(self.committed) or self.committed[index - 1].term != snapshot.term:
             raise Violation(
                 "snapshot", f"{peer.id} installs a snapshot that is not committed (index {index}, term {snapshot.term})"
@@ -329,8 +327,8 @@ class Invariants(Agreement):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def check(self, peer: SimulatedPeer) -> None:
-        """Check a peer after a turn."""
-        known, raft = self._known[peer.id], peer.running.raft
+        """Check a peer after an iteration."""
+        known, raft = self._models[peer.id], peer.running.raft
         known.replacing = None
         if raft.is_admitted and not known.is_admitted:
             self._check_admission(peer, known)
@@ -342,29 +340,31 @@ class Invariants(Agreement):
         self.configurations[peer.id] = raft.configuration
         last = known.configs[-1] if known.configs else 0
         index = raft.configurations.current_index
-        # A snapshot that was read like a client does, or that comes from zmq-raft, has no configuration. A peer that is
-        # no member then reads on, and a member relies on the leader.
+        # A snapshot from zmq-raft, or one fetched with RequestEntries, has no configuration. A learner then keeps
+        # reading the log, and a member relies on the leader.
         is_known = index > 0 and raft.is_configuration_known and raft.role is not Role.LEARNER
         if is_known and last != index and raft.log.last_index == len(known.log):
-            raise Violation("configuration", f"{peer.id} uses the one at {index}, but the last in its log is at {last}")
+            raise Violation(
+                "configuration", f"{peer.id} uses the configuration at {index}, but its latest is at {last}"
+            )
         if raft.role is Role.LEADER:
             self._check_leader(peer, known)
-        self.conduct.iteration_finished(peer)
+        self.protocol.iteration_finished(peer)
 
     def _committed(self, peer: SimulatedPeer, before: int, until: int) -> None:
-        """Check state machine safety: all peers commit the same entries, and these are on the disks of a quorum."""
-        log = self._known[peer.id].log
+        """Check that all peers commit the same entries, and that these are durable on a quorum."""
+        log = self._models[peer.id].log
         for index in range(before + 1, until + 1):
             if self.check_committed(peer.id, index, log[index - 1]):
                 self._check_quorum(peer, index, log[index - 1])
                 self._commit_terms.append(peer.running.raft.current_term)
 
     def _check_quorum(self, peer: SimulatedPeer, index: int, found: Fingerprint) -> None:
-        """Check that a newly committed entry is durable on a majority of each list of voters."""
+        """Check that a newly committed entry is durable on a majority of each voter set."""
         holders = {peer_id for peer_id in self._peers if self._holds(peer_id, index, found)}
-        holders |= {peer_id for peer_id, known in self._known.items() if known.lost_log[index - 1 : index] == [found]}
+        holders |= {peer_id for peer_id, known in self._models.items() if known.lost_log[index - 1 : index] == [found]}
         configuration = peer.running.raft.configuration
-        # The next configuration may have been appended in the same turn, after the commit.
+        # The next configuration may have been appended in the same iteration, after the commit.
         before = self.configurations.get(peer.id, configuration)
         if not is_quorum(holders, configuration.voters) and not is_quorum(holders, before.voters):
             raise Violation(
@@ -373,7 +373,7 @@ class Invariants(Agreement):
             )
 
     def holds(self, peer_id: str, index: int) -> bool:
-        """Return whether a peer has all committed entries up to ``index``, and has certainly synced the last one."""
+        """Return whether a peer has all committed entries up to ``index``, and the last one is durable."""
         if not 0 < index <= len(self.committed) or self.logs[peer_id][:index] != self.committed[:index]:
             return False
         return self._holds(peer_id, index, self.committed[index - 1])
@@ -384,13 +384,12 @@ class Invariants(Agreement):
             return False
         peer = self._peers[peer_id]
         if peer.engine is None:
-            return index <= self._known[peer_id].held
+            return index <= self._models[peer_id].held
         return index <= peer.log.snapshot.index or self._is_durable(peer, index)
 
     def _is_durable(self, peer: SimulatedPeer, what: int | str) -> bool:
-        """Return whether an entry or a file is certainly on the disk. While the disk does not change, neither does the
-        answer."""
-        known, at = self._known[peer.id], (peer.disk, peer.disk.changes)
+        """Return whether an entry or a file is durable. The result is cached until the disk changes."""
+        known, at = self._models[peer.id], (peer.disk, peer.disk.changes)
         if known.durable_at != at:
             known.durable_at = at
             known.durable.clear()
@@ -403,8 +402,8 @@ class Invariants(Agreement):
         return is_durable
 
     def stopping(self, peer: SimulatedPeer) -> None:
-        """Record which entries are certainly on the disk of a process that is about to end."""
-        known = self._known[peer.id]
+        """Record which entries are durable before a process exits."""
+        known = self._models[peer.id]
         held = len(known.log)
         while held > peer.log.snapshot.index and not self._is_durable(peer, held):
             held -= 1
@@ -412,23 +411,23 @@ class Invariants(Agreement):
         known.replacing = None
 
     def _check_own_term(self, peer: SimulatedPeer) -> None:
-        """Check that a leader commits by counting replicas only for entries of its own term (section 5.4.2)."""
-        raft, known = peer.running.raft, self._known[peer.id]
+        """Check that a leader commits by counting replicas only for entries of its own term (Raft, §5.4.2)."""
+        raft, known = peer.running.raft, self._models[peer.id]
         is_leading = raft.role is Role.LEADER and known.leads_in == raft.current_term
         if is_leading and known.log[raft.commit_index - 1].term != raft.current_term:
             raise Violation(
                 "own term", f"{peer.id} commits {raft.commit_index}, which is not of its term {raft.current_term}"
             )
 
-    def _check_leader(self, peer: SimulatedPeer, known: _Known) -> None:
+    def _check_leader(self, peer: SimulatedPeer, known: _PeerModel) -> None:
         raft = peer.running.raft
         term = raft.current_term
         since, sync_term = peer.sync_began
-        late_at = since + self._election_max(peer) + raft.disk_allowance
+        late_at = since + peer.settings.election_timeout_max / 1000 + raft.disk_allowance
         is_late = peer.log.is_syncing and sync_term == term and peer.iteration_began >= late_at
-        # If the others have not written the same either, they would not lead better.
+        # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:
-            raise Violation("hanging disk", f"{peer.id} still leads, although it has waited for its disk since {since}")
+            raise Violation("hanging disk", f"{peer.id} is still leader, although its disk has stalled since {since}")
         if len(known.log) > raft.commit_index + UNCOMMITTED_MAX:
             self._check_bound(peer)
         if known.leads_in != term:
@@ -437,24 +436,24 @@ class Invariants(Agreement):
             known.leads_in, known.matches = term, {}
         matches = known.matches
         for follower, progress in raft.progress.items():
-            # A peer that was removed and added again starts with a new progress.
+            # A peer that was removed and added again has a new `Progress`.
             before, match = matches.get(follower, (progress, 0))
             if before is progress and progress.match < match:
-                raise Violation("match index", f"{peer.id} has lowered that of {follower} in term {term}")
+                raise Violation("match index", f"{peer.id} lowered the match index of {follower} in term {term}")
             if progress.match >= progress.next:
-                raise Violation("match index", f"on {peer.id}, that of {follower} is not below the next index")
+                raise Violation("match index", f"{peer.id}: match index >= next index for {follower}")
             matches[follower] = (progress, progress.match)
 
     def _check_bound(self, peer: SimulatedPeer) -> None:
-        """Check that a leader limits the number of its uncommitted updates, even if it has lost its followers."""
+        """Check that a leader bounds its uncommitted updates, even without a quorum."""
         raft = peer.running.raft
         uncommitted = self.logs[peer.id][raft.commit_index :]
         count = sum(found.term == raft.current_term and found.kind is EntryType.STATE for found in uncommitted)
         if count > UNCOMMITTED_MAX:
-            raise Violation("bound", f"{peer.id} has taken {count} updates that are not committed")
+            raise Violation("bound", f"{peer.id} has accepted {count} uncommitted updates")
 
     def _check_completeness(self, peer: SimulatedPeer) -> None:
-        """Check leader completeness (section 5.4): a leader has every entry that was committed in an earlier term."""
+        """Check leader completeness (Raft, §5.4): a leader has every entry committed in an earlier term."""
         log, term = self.logs[peer.id], peer.running.raft.current_term
         count = len(self.committed)
         while count and self._commit_terms[count - 1] >= term:
@@ -463,12 +462,12 @@ class Invariants(Agreement):
             raise Violation("leader completeness", f"{peer.id} leads in term {term} without all of {count} entries")
 
     def applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
-        """Check that a peer applies the committed entries in order, and each of them once."""
-        known = self._known[peer.id]
+        """Check that a peer applies committed entries in order, exactly once."""
+        known = self._models[peer.id]
         last = known.applied
         if batch.first_index != last + 1:
             raise Violation("apply order", f"{peer.id} applies entry {batch.first_index} after entry {last}")
-        # The commit index may have moved within this turn.
+        # The commit index may have advanced in this iteration.
         if peer.running.raft.commit_index > self._seen[peer.id][1]:
             self.check(peer)
         if fingerprints(batch) != self.committed[last : batch.last_index]:
@@ -476,13 +475,13 @@ class Invariants(Agreement):
         known.applied = batch.last_index
 
     def restored(self, peer: SimulatedPeer, index: int) -> None:
-        """Check that restoring a snapshot does not move a state machine back."""
-        known = self._known[peer.id]
+        """Check that restoring a snapshot does not roll the state machine back."""
+        known = self._models[peer.id]
         if index < known.applied:
-            raise Violation("apply order", f"{peer.id} goes back from entry {known.applied} to {index}")
+            raise Violation("apply order", f"{peer.id} rolls back from entry {known.applied} to {index}")
         known.applied = index
 
-    def state_is(self, peer: SimulatedPeer, index: int, state: object) -> None:
+    def check_replica_state(self, peer: SimulatedPeer, index: int, state: object) -> None:
         """Check that the state after an entry is the same on every peer."""
         first_id, first = self._states.setdefault(index, (peer.id, state))
         if first != state:
@@ -493,37 +492,29 @@ class Invariants(Agreement):
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def vote_requested(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
-        """Check that a candidate has stored its term and its vote for itself. A pre-vote needs neither."""
+        """Check that a candidate has persisted its term and vote. A pre-vote needs neither."""
         if not Protocols.PRE_VOTE.decode_request(frames[1:])[6]:
             self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
 
     def append_sent(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
-        """Check that a leader has stored its term before it sends entries."""
+        """Check that a leader has persisted its term before it sends entries."""
         self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
-
-    @staticmethod
-    def _election_max(peer: SimulatedPeer) -> float:
-        return peer.settings.election_timeout_max / 1000
 
     def replied(
         self, peer: SimulatedPeer, request: Sequence[bytes], reply: Sequence[bytes], *, is_repeated: bool
     ) -> None:
-        """Check that a reply states no term, vote or match index that is not durable.
-
-        ``request`` begins with the message type.
-        """
-        self.replies += 1
+        """Check that the term, vote and match index in a response are durable. ``request`` starts with its type."""
         if not peer.running.raft.is_admitted:
             raise Violation("admission", f"{peer.id} responds to a leader or a candidate before it is admitted")
         if request[0] == constants.REQUEST_VOTE:
             term, granted = Protocols.REQUEST_VOTE.decode_response(reply)
             self._check_vote_durable(peer, term, request[2].decode() if granted else None)
             is_pre_vote = bool(Protocols.PRE_VOTE.decode_request(request)[6])
-            self.conduct.vote_replied(peer, term, granted=granted, is_pre_vote=is_pre_vote)
+            self.protocol.vote_replied(peer, term, granted=granted, is_pre_vote=is_pre_vote)
         elif request[0] == constants.APPEND_ENTRIES:
             term, success, conflict, *_ = Protocols.APPEND_ENTRIES.decode_response(reply)
             self._check_vote_durable(peer, term, None)
-            self.conduct.append_replied(peer, request, reply, is_repeated=is_repeated)
+            self.protocol.append_replied(peer, request, reply, is_repeated=is_repeated)
             if isinstance(conflict, int) and not is_repeated:
                 self._check_hint(peer, decode_uint(request[4]), conflict)
             if success and term == peer.running.raft.current_term:
@@ -532,8 +523,8 @@ class Invariants(Agreement):
     def _check_match_durable(self, peer: SimulatedPeer, match: int) -> None:
         """Check that acknowledged entries are durable.
 
-        If the log no longer has the entry, it was acknowledged in an earlier term, and another leader has replaced it
-        since. A repeated request of the earlier leader still gets the same answer.
+        An entry that is no longer in the log was acknowledged in an earlier term, and has been overwritten since. A
+        retransmission by the old leader still gets the cached response.
         """
         log = peer.log
         if log.first_index <= match <= log.last_index and not self._is_durable(peer, match):
@@ -542,47 +533,47 @@ class Invariants(Agreement):
             raise Violation("promise", f"{peer.id} acknowledges {match}, but its log ends at {len(self.logs[peer.id])}")
 
     def _check_hint(self, peer: SimulatedPeer, previous: int, conflict: int) -> None:
-        """Check that a follower reports the start of a conflicting term, so that the leader needs one append for each
-        term and not one for each entry (section 5.3). If the log was written in this turn, it may already differ from
-        the one in the reply."""
+        """Check that a conflict hint skips a whole term, so that backtracking takes one RPC per term (Raft, §5.3).
+
+        Skipped if the log changed in this iteration, because the hint may predate the change.
+        """
         log, before = self.logs[peer.id], conflict - 1
         if (
-            self._known[peer.id].written_at == peer.iteration_began
+            self._models[peer.id].written_at == peer.iteration_began
             or not peer.running.raft.commit_index < before < previous
         ):
             return
         if previous <= len(log) and log[before - 1].term == log[previous - 1].term:
-            raise Violation("conflict", f"{peer.id} asks for {conflict}, but {before} has the same term as {previous}")
+            raise Violation("conflict", f"{peer.id} hints at {conflict}, but {before} has the same term as {previous}")
 
     def _check_vote_durable(self, peer: SimulatedPeer, term: int, vote: str | None) -> None:
-        """Check that a stated term and vote are stored. A vote in a past term need not be, because the peer can no
-        longer vote in that term."""
+        """Check that a term and vote are persisted before they are sent. Votes in past terms are exempt."""
         stored = peer.persistence
         if not self._is_durable(peer, str(stored.path)):
-            raise Violation("promise", f"{peer.id} states term {term}, but its state file is not durable")
+            raise Violation("promise", f"{peer.id} sends term {term}, but its state file is not durable")
         if stored.current_term < term or (vote and stored.current_term == term and stored.voted_for != vote):
             raise Violation(
                 "promise",
-                f"{peer.id} states term {term}, vote {vote}, but has stored {stored.current_term}, {stored.voted_for}",
+                f"{peer.id} sends term {term}, vote {vote}, but has stored {stored.current_term}, {stored.voted_for}",
             )
         if vote is not None:
-            other = self._known[peer.id].votes.setdefault(term, vote)
+            other = self._models[peer.id].votes.setdefault(term, vote)
             if other != vote:
                 raise Violation("two votes", f"{peer.id} votes for {other} and for {vote} in term {term}")
 
     def update_acknowledged(self, request_id: bytes, index: int) -> None:
-        """See `Agreement`."""
+        """Check an acknowledgment as `Agreement` does, and count it."""
         super().update_acknowledged(request_id, index)
         self.acknowledged += 1
         self.acknowledged_until = max(self.acknowledged_until, index)
 
     def change_acknowledged(self, index: int) -> None:
-        """Check that an acknowledged membership change is complete: its final configuration is committed."""
+        """Check that the final configuration of an acknowledged membership change is committed."""
         since = self.committed[index - 1 :]
         if not any(found.kind is EntryType.CONFIG and found not in self._joint for found in since):
             raise Violation("change", f"the change at {index} is acknowledged, but not complete")
 
-    def read_until(self, peer_id: str, last: int, acknowledged_until: int) -> None:
+    def check_read_index(self, peer_id: str, last: int, acknowledged_until: int) -> None:
         """Check that a read index covers every update that was acknowledged before the read began."""
         if last < acknowledged_until:
             raise Violation(

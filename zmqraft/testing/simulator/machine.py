@@ -1,8 +1,7 @@
-"""The state machine of simulated clusters: a key-value store with get, put and compare-and-swap.
+"""The default state machine of simulated clusters: a key-value store with get, put and compare-and-swap.
 
-All commands go through the log, including get. The results are kept by index, and a chain of hashes over all entries
-shows the first difference between replicas. Snapshots of the same index differ in their bytes from replica to replica,
-as with many real state machines, but have the same size.
+All commands go through the log, including get. A hash chain over all entries reveals the first divergence between
+replicas. As with many real state machines, snapshots at the same index differ between replicas, but have the same size.
 """
 
 from __future__ import annotations
@@ -16,26 +15,31 @@ from zmqraft.protocol import EntryBatch
 
 
 def encode_command(*words: object) -> bytes:
-    """Encode a command as the data of an update: ``("get", key)``, ``("put", key, value)`` or ``("cas", key, expected,
-    value)``."""
+    """Encode ``("get", key)``, ``("put", key, value)`` or ``("cas", key, expected, value)`` as update data."""
     return json.dumps(words).encode()
 
 
 class KeyValueMachine(StateMachineBase):
-    """The store of one replica. ``results`` has the result of each command, by index."""
+    """A key-value store that records the result of every command.
+
+    Attributes:
+        values: The current value of each key.
+        results: The result of each command, by log index.
+        index: The index of the last applied entry.
+        chain: A CRC-32 of all entries up to ``index``.
+    """
 
     inline = True
 
     def __init__(self) -> None:
         self.values: dict[str, object] = {}
         self.results: dict[int, object] = {}
-        #: The index of the last applied entry, and a hash over all entries up to it.
         self.index = 0
         self.chain = 0
         self._batches = 0
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        """Apply the commands. Other types of entries change only the index and the hash."""
+        """Apply the commands in a batch. Other entry types only advance ``index`` and ``chain``."""
         self._batches += 1
         for entry in entries:
             self.index = entry.index
@@ -63,8 +67,12 @@ class KeyValueMachine(StateMachineBase):
         return [json.dumps([mark, self.values, results, self.index, self.chain, mark]).encode()]
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Restore the state. Raises ValueError if the snapshot mixes chunks of different snapshots."""
+        """Restore the state from a snapshot.
+
+        Raises:
+            ValueError: The data mixes chunks of different snapshots.
+        """
         first, self.values, results, self.index, self.chain, last = json.loads(b"".join(snapshot.chunks()))
         if first != last:
-            raise ValueError(f"a snapshot that begins as {first} and ends as {last}")
+            raise ValueError(f"mixed snapshot: begins as {first} and ends as {last}")
         self.results = {int(index): result for index, result in results.items()}

@@ -1,9 +1,8 @@
-"""Links in virtual time, which behave like a DEALER socket connected to a ROUTER socket over TCP.
+"""A simulated network of links, each of which behaves like a DEALER connected to a ROUTER over TCP.
 
-An endpoint is the id of a process, or "id/number" if the process has several connections to the same peer. Within a
-connection, messages arrive in order or not at all. If it breaks, the last messages in both directions are
-lost. The next connection has a new identity, and may overtake messages of the old one that the receiver has not read
-yet. Messages change places in no other way.
+An endpoint is a process id, or "id/number" if a process has several connections to the same peer. A connection delivers
+messages in order. When it breaks, the most recent messages in both directions are lost. The next connection has a new
+identity, and may overtake unread messages of the old one. There is no other reordering.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from random import Random
 __all__ = ["Link", "Network"]
 
 Frames = list[bytes]
-#: How long an idle process takes to notice a message, in seconds. Everything that arrives meanwhile shares one turn.
+#: The wake-up latency of an idle process, in seconds. Messages that arrive meanwhile share one iteration.
 _WAKE_UP_S = 0.001
 
 
@@ -26,14 +25,14 @@ class _Connection:
     """One connection of a link. After it breaks, only the first ``limit`` messages arrive."""
 
     number: int
-    #: The identity that the ROUTER sees, and the process that has that ROUTER. The first message determines both.
+    #: The routing identity, and the process that owns the ROUTER. Both are set by the first message.
     identity: bytes = b""
     receiver: str = ""
-    #: Whether all messages vanish, and neither end is told.
+    #: Whether all messages are dropped without either end noticing.
     is_half_open: bool = False
     sent: int = 0
     limit: int | None = None
-    #: The times of the latest messages. No later message arrives before them.
+    #: The arrival times of the latest messages, which keep delivery in order.
     request_at: float = 0.0
     reply_at: float = 0.0
     arrived: int = 0
@@ -50,12 +49,20 @@ class Link:
     host: str
     #: The time of the latest message from the DEALER.
     sent_at: float = -1.0
-    #: The messages that wait for the end of a cut: whether it is a reply, the frames, and the connection.
+    #: Messages held back by a partition, as (is_reply, frames, connection).
     stalled: deque[tuple[bool, Frames, _Connection]] = field(default_factory=deque)
 
 
 class Network:
-    """All links of a cluster. Set the attributes to cause faults."""
+    """All links of a cluster. Set its attributes to inject faults.
+
+    Args:
+        random: The source of all random choices.
+        clock: Returns the virtual time.
+        at: Schedules an action.
+        on_request: Called as ``on_request(target, [identity, *frames])``.
+        on_reply: Called as ``on_reply(source, target, frames)``.
+    """
 
     def __init__(
         self,
@@ -65,8 +72,6 @@ class Network:
         on_request: Callable[[str, Frames], None],
         on_reply: Callable[[str, str, Frames], None],
     ) -> None:
-        """``clock`` returns the time, and ``at`` schedules an action. Requests go to ``on_request(target, [identity,
-        *frames])``, replies to ``on_reply(source, target, frames)``."""
         self._random = random
         self._clock = clock
         self._at = at
@@ -74,34 +79,33 @@ class Network:
         self._on_reply = on_reply
         self._links: dict[tuple[str, str], Link] = {}
         self._link_by_identity: dict[bytes, Link] = {}
-        # When each receiver notices the messages that arrive just before.
+        # The next wake-up time of each receiver.
         self._wakes_at: dict[str, float] = {}
         #: The latency of a message, in seconds.
         self.delay_min = 0.0005
         self.delay_max = 0.001
-        #: The probabilities that a message breaks its connection, that a reply is dropped, and that a message arrives
-        #: twice.
+        #: The probabilities that a request breaks its connection, that a response is dropped, and that a request is
+        #: duplicated.
         self.loss = 0.0
         self.reply_loss = 0.0
         self.duplicates = 0.0
-        #: The additional latency of one-way links, (from, to), in seconds.
+        #: Extra latency in seconds, by directed link (from, to).
         self.slow: dict[tuple[str, str], float] = {}
-        #: The one-way links, (from, to), on which nothing arrives until the cut ends.
+        #: The directed links (from, to) that are partitioned.
         self.cut: set[tuple[str, str]] = set()
         #: How often each fault has affected a message.
         self.counts: Counter[str] = Counter()
-        #: Where new connections of a link, (source, target), lead instead, as with a stale DNS record.
+        #: The actual destination of new connections, by (source, target), as with a stale DNS record.
         self.misrouted: dict[tuple[str, str], str] = {}
-        #: How many bytes per second a process can send, if that is limited, and how many it has sent at that rate.
+        #: Bandwidth limits in bytes per second, and the bytes sent under them, by process.
         self.bandwidth: dict[str, float] = {}
         self.sent_sizes: Counter[str] = Counter()
         self._busy_until: dict[str, dict[bytes, float]] = {}
-        #: Returns the identity of a new connection from a source to a target, or None to have one made up.
+        #: Returns the routing identity for a new connection from a source to a target, or None to generate one.
         self.routing_id: Callable[[str, str], bytes | None] = lambda source, target: None
         #: Called with the source and the target when a connection has broken.
         self.on_break: Callable[[str, str], None] = lambda source, target: None
-        #: A filter for tests. It gets whether the message is a reply, the source, the target and the frames, and
-        #: returns whether the message may pass.
+        #: Called as ``filter(is_reply, source, target, frames)``. Returning False drops the message.
         self.filter: Callable[[bool, str, str, Frames], bool] | None = None
 
     def link(self, source: str, target: str) -> Link:
@@ -116,14 +120,12 @@ class Network:
         connection, source, target = link.connection, link.source, link.target
         connection.identity = self.routing_id(source, target) or f"{source}>{target}#{connection.number}".encode()
         connection.receiver = self.misrouted.get((source, target), target)
-        self.counts["misrouted"] += connection.receiver != target
         self._link_by_identity[connection.identity] = link
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, source: str, target: str, frames: Frames, *, keep: bool = True) -> None:
-        """Send a message from a DEALER. If ``keep`` is false and the DEALER already has a message from this moment,
-        drop it, as with a high-water mark of 1."""
+        """Send a request. Unless ``keep`` is set, drop it if one was sent at this instant, as with an HWM of 1."""
         link = self.link(source, target)
         if link.sent_at == self._clock() and not keep:
             return
@@ -136,11 +138,11 @@ class Network:
             self.counts["broken"] += 1
             self.reset(source, target)
             return
-        self._pass(link, False, frames, link.connection)
+        self._deliver(link, False, frames, link.connection)
         if self.duplicates and self._random.random() < self.duplicates:
-            # As if the sender had repeated the message after a timeout.
+            # Simulates a retransmission after a timeout.
             self.counts["duplicated"] += 1
-            self._pass(link, False, frames, link.connection)
+            self._deliver(link, False, frames, link.connection)
 
     def reply(self, identity: bytes, frames: Frames) -> None:
         """Send a message from a ROUTER to the connection with this identity, if it still exists."""
@@ -152,12 +154,11 @@ class Network:
         if self.reply_loss and self._random.random() < self.reply_loss:
             self.counts["dropped"] += 1
             return
-        self._pass(link, True, frames, link.connection)
+        self._deliver(link, True, frames, link.connection)
 
-    def _pass(self, link: Link, is_reply: bool, frames: Frames, connection: _Connection) -> None:
+    def _deliver(self, link: Link, is_reply: bool, frames: Frames, connection: _Connection) -> None:
         way = (connection.receiver, link.host) if is_reply else (link.host, connection.receiver)
         if connection.is_half_open:
-            self.counts["vanished"] += 1
             return
         if way in self.cut or (link.stalled and any(item[0] is is_reply for item in link.stalled)):
             self.counts["stalled"] += 1
@@ -168,7 +169,7 @@ class Network:
             self.counts["delayed"] += 1
         at = self._transmit(way[0], connection, frames) + delay
         if is_reply:
-            at = connection.reply_at = max(self._noticed_at(link.source, at), connection.reply_at)
+            at = connection.reply_at = max(self._wake_up_time(link.source, at), connection.reply_at)
 
             def reply_arrives() -> None:
                 if link.connection is connection:
@@ -176,7 +177,7 @@ class Network:
 
             self._at(at, reply_arrives)
             return
-        at = connection.request_at = max(self._noticed_at(connection.receiver, at), connection.request_at)
+        at = connection.request_at = max(self._wake_up_time(connection.receiver, at), connection.request_at)
         connection.sent += 1
         number = connection.sent
 
@@ -184,14 +185,12 @@ class Network:
             if connection.limit is not None and number > connection.limit:
                 return
             connection.arrived = number
-            if link.connection is not connection and link.connection.arrived:
-                self.counts["overtaken"] += 1
             self._on_request(connection.receiver, [connection.identity, *frames])
 
         self._at(at, arrives)
 
     def _transmit(self, sender: str, connection: _Connection, frames: Frames) -> float:
-        """Return when the last byte of a message has left. Busy connections of a process share its bandwidth."""
+        """Return when transmission of a message ends. A process's busy connections share its bandwidth."""
         now = self._clock()
         if sender not in self.bandwidth:
             return now
@@ -203,8 +202,8 @@ class Network:
         busy[connection.identity] = begins + seconds + shared
         return busy[connection.identity]
 
-    def _noticed_at(self, receiver: str, at: float) -> float:
-        """Return when a message is noticed that arrives at a time."""
+    def _wake_up_time(self, receiver: str, at: float) -> float:
+        """Return when the receiver wakes up for a message that arrives at ``at``."""
         wakes_at = self._wakes_at.get(receiver, -1.0)
         if not at <= wakes_at <= at + _WAKE_UP_S:
             wakes_at = self._wakes_at[receiver] = at + _WAKE_UP_S
@@ -213,12 +212,12 @@ class Network:
     # --- connections --------------------------------------------------------------------------------------------------
 
     def reset(self, source: str, target: str) -> None:
-        """Break the connection, and tell its source."""
+        """Break the connection, and notify its source."""
         self.close(source, target)
         self.on_break(source, target)
 
     def forget(self, process_id: str, noticed_after: float | None) -> None:
-        """Make the connections of a process half-open. After so many seconds, if ever, they break."""
+        """Make a process's connections half-open. They break after ``noticed_after`` seconds, unless it is None."""
         for link in self._links.values():
             connection = link.connection
             if process_id in (link.host, connection.receiver or link.target):
@@ -231,7 +230,7 @@ class Network:
             self.reset(link.source, link.target)
 
     def close(self, source: str, target: str) -> None:
-        """End the connection and open a new one. Only the first of the messages on the way still arrive."""
+        """Replace the connection with a new one. Only a prefix of the messages in flight still arrives."""
         link = self.link(source, target)
         old = link.connection
         old.limit = self._random.randint(old.arrived, old.sent)
@@ -239,10 +238,10 @@ class Network:
         link.connection = _Connection(old.number + 1)
 
     def reset_all(self, peer_id: str) -> None:
-        """Break all connections of a process that has ended. Nothing reaches it, and some of what it sent is lost."""
+        """Break all connections of a stopped process. Some of its messages in flight are lost."""
         for (source, target), link in self._links.items():
             if link.connection.receiver == peer_id:
-                # The messages to the process are lost with it.
+                # Messages in flight to the process are all lost.
                 old = link.connection
                 self.reset(source, target)
                 old.limit = old.arrived
@@ -250,7 +249,7 @@ class Network:
                 self.reset(source, target)
 
     def heal(self, *, breaking: float = 0.0) -> None:
-        """End every cut. Waiting messages arrive, unless their connection breaks, with the probability ``breaking``."""
+        """End all partitions. Each stalled connection breaks with probability ``breaking``, or else resumes."""
         self.cut.clear()
         for link in self._links.values():
             if not link.stalled:
@@ -260,4 +259,4 @@ class Network:
                 continue
             waiting, link.stalled = link.stalled, deque()
             for is_reply, frames, connection in waiting:
-                self._pass(link, is_reply, frames, connection)
+                self._deliver(link, is_reply, frames, connection)

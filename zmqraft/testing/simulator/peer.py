@@ -1,7 +1,6 @@
-"""A simulated peer: the real engine, log and state file on a simulated disk, run by the same `HostLoop` as a real peer.
+"""A simulated peer: the real engine, log and state file on a simulated disk, driven by the real `HostLoop`.
 
-Messages wait in the inbox while the peer is busy. A power cut or a failure ends the peer in the middle of whatever it
-does.
+Messages queue in the inbox while the peer is busy. A power cut or a fatal error can stop the peer mid-operation.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.api.ready_emitter import Emitter
@@ -32,21 +31,19 @@ from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
-from zmqraft.testing.simulator.runner import SimulatedConnection
-
-if TYPE_CHECKING:
-    from zmqraft.testing.simulator.cluster import ClusterBase, SimulatedCluster
+from zmqraft.testing.simulator.environment import Environment
+from zmqraft.testing.simulator.runner import ClientNetwork, SimulatedConnection
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
 
 #: Small files, so that each run fills several of them.
 _ALLOCATION_SIZE = 8192
-#: If a peer takes more turns than this without any time passing, it spins.
-_IDLE_TURNS_MAX = 100
+#: More iterations than this at the same virtual time count as a busy loop.
+_SPIN_ITERATIONS_MAX = 100
 
 
 class SimulatedLog(FileLog):
-    """The real log, with callbacks for its changes. The one for a snapshot is called before it is installed."""
+    """A `FileLog` with change callbacks. ``on_install`` runs before the change, and the others after it."""
 
     on_append: Callable[[EntryBatch], None] = staticmethod(lambda batch: None)
     on_truncate: Callable[[int], None] = staticmethod(lambda index: None)
@@ -55,7 +52,7 @@ class SimulatedLog(FileLog):
 
     @property
     def is_syncing(self) -> bool:
-        """Whether a background sync has not finished yet."""
+        """Whether a background sync is in flight."""
         return self._outstanding is not None
 
     def install(self, snapshot: SnapshotBase) -> None:
@@ -71,7 +68,7 @@ class SimulatedLog(FileLog):
         self.on_truncate(index)
 
     def begin_sync(self) -> Callable[[], None] | None:
-        """Begin a sync. The returned function may be called twice, and does nothing the second time."""
+        """Begin a background sync. The returned function is idempotent."""
         sync = super().begin_sync()
         if sync is None:
             return None
@@ -85,38 +82,38 @@ class SimulatedLog(FileLog):
         return run
 
     def _wait_for_sync(self) -> None:
-        """Run the pending sync now, because there is no other thread that would do it."""
+        """Run the pending sync inline, because the simulator has no sync thread."""
         if self._outstanding is not None:
             with contextlib.suppress(StorageError):
                 self._outstanding()
         super()._wait_for_sync()
 
-    def spot_of(self, index: int) -> tuple[str, int, int] | None:
-        """Return the path of the file with an entry, and where the entry begins and ends in it, or None."""
+    def locate(self, index: int) -> tuple[str, int, int] | None:
+        """Return an entry's file path, start offset and end offset, or None if no file contains it."""
         position = self._position_of(index)
         file = self._files[position]
         if position < 0 or not file.first_index <= index <= file.last_index:
             return None
         return file.path, file.file_offset(index), file.file_offset(index + 1)
 
-    def bookkeeping_of(self, index: int) -> tuple[range, range]:
-        """Return the positions of an entry's offset and checksum in its file."""
+    def slot_ranges(self, index: int) -> tuple[range, range]:
+        """Return the byte ranges of an entry's offset and checksum slots."""
         file = self._files[self._position_of(index)]
         return file.slot_ranges(index)
 
     def entry_is_durable(self, disk: SimulatedDisk, index: int) -> bool:
-        """Return whether an entry above the snapshot is certainly on the disk, with its checksum and its offset."""
-        spot = self.spot_of(index)
-        if spot is None:
+        """Return whether an entry after the snapshot is durable, including its offset and checksum."""
+        location = self.locate(index)
+        if location is None:
             return False
-        path, start, stop = spot
-        offset, _ = self.bookkeeping_of(index)
+        path, start, stop = location
+        offset, _ = self.slot_ranges(index)
         return disk.is_durable(path, start, stop) and disk.is_durable(path, offset.start, offset.stop)
 
 
 @dataclass(slots=True)
 class Clock:
-    """The clocks of a peer. The monotonic one may run fast or slow. The wall clock may also be set."""
+    """A peer's clocks. Both can drift, and the wall clock can also jump."""
 
     rate: float = 1.0
     since: float = 0.0
@@ -129,29 +126,29 @@ class Clock:
         return self.base + (now - self.since) * self.rate
 
     def when(self, local: float) -> float:
-        """Return the virtual time at which the peer's monotonic clock will show ``local``."""
+        """Convert a reading of the monotonic clock to virtual time."""
         return self.since + (local - self.base) / self.rate
 
     def wall(self, now: float) -> float:
-        """Return the time of the peer's wall clock."""
+        """Return the peer's wall-clock time."""
         return self.wall_start + self.local(now) + self.wall_step
 
     def delay(self, local: float, now: float) -> float:
-        """Return how long it takes from ``now`` until the monotonic clock shows ``local`` or a little more."""
-        # With a rounding error, it could still show a little less, and the caller would wait again and again.
+        """Return the virtual seconds from ``now`` until the monotonic clock reaches ``local``."""
+        # Without the extra nanosecond, rounding could wake the caller early, over and over.
         return 0.0 if self.local(now) >= local else max(self.when(local) - now, 0.0) + 1e-9
 
     def set_rate(self, rate: float, now: float) -> None:
-        """Change the speed of the clocks from now on."""
+        """Change the drift rate without making the clocks jump."""
         self.base, self.since, self.rate = self.local(now), now, rate
 
 
 class PeerLink(Emitter):
-    """What `ZmqRaft` is to a real peer: its state machine and its replicated objects use it."""
+    """The stand-in for `ZmqRaft` that state machines and replicated objects receive."""
 
     error = None
 
-    def __init__(self, peer: SimulatedPeer, cluster: ClusterBase[Any]) -> None:
+    def __init__(self, peer: SimulatedPeer, cluster: Environment[Any]) -> None:
         super().__init__()
         self._peer = peer
         self._cluster = cluster
@@ -169,10 +166,10 @@ class PeerLink(Emitter):
         return self._peer.running.raft.known_leader_id
 
     def start(self) -> None:
-        """Do nothing, because the peer is running."""
+        """Do nothing: the peer is already running."""
 
     def close(self) -> None:
-        """Do nothing. The process ends as a whole."""
+        """Do nothing: the simulator stops whole processes."""
 
     def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
         self._cluster.reply(self._peer, [*route, *frames])
@@ -187,9 +184,9 @@ class PeerLink(Emitter):
 
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
         def propose() -> None:
-            taken, peer = [*updates], self._peer
-            self._cluster.proposed(peer, (request_id for request_id, _ in taken))
-            peer.running.receive_local_updates(taken, peer.now(), peer.wall_seconds())
+            batch, peer = [*updates], self._peer
+            self._cluster.proposed(peer, (request_id for request_id, _ in batch))
+            peer.running.receive_local_updates(batch, peer.now(), peer.wall_seconds())
 
         self.call_soon(propose)
 
@@ -208,12 +205,12 @@ class PeerLink(Emitter):
 
 
 class _LocalUpdates(LocalUpdates):
-    """The updates of a peer, with a simulated client."""
+    """`LocalUpdates` over a simulated connection."""
 
-    def __init__(self, peer: SimulatedPeer, cluster: ClusterBase[Any], last_applied: int) -> None:
+    def __init__(self, peer: SimulatedPeer, cluster: Environment[Any], last_applied: int) -> None:
         super().__init__(peer.settings, last_applied)
         self._peer = peer
-        self._cluster = cast("SimulatedCluster", cluster)
+        self._cluster = cast(ClientNetwork, cluster)
 
     def connect(self) -> InternalClient:
         settings = self._peer.settings
@@ -222,20 +219,22 @@ class _LocalUpdates(LocalUpdates):
 
 
 class SimulatedPeer:
-    """A peer and its disk, which outlives its processes. It is the `Host` of its own loop."""
+    """A peer and its disk, which persists across restarts. Implements `Host`.
+
+    With ``single_entry_batches``, entries are applied one at a time, so that states can be compared after each.
+    """
 
     has_capacity = True
 
     def __init__(
         self,
-        cluster: ClusterBase[Any],
+        cluster: Environment[Any],
         settings: Settings,
         machine: Callable[[], StateMachineBase],
         random: Random,
         *,
-        applies_singly: bool = False,
+        single_entry_batches: bool = False,
     ) -> None:
-        """With ``applies_singly``, the state machine gets one entry at a time, so that its states can be compared."""
         self.id = settings.id
         self.settings = settings
         self.disk = SimulatedDisk(f"host-{settings.id}")
@@ -245,27 +244,26 @@ class SimulatedPeer:
         self.persistence: RaftPersistence
         self.machine: StateMachineBase
         self.incarnation = 0
-        #: The error that stopped the peer, if it stopped by itself.
+        #: The fatal error that stopped the peer, if any.
         self.failure: BaseException | None = None
-        #: Whether the peer never starts again.
-        self.is_gone = False
-        #: The peer does nothing until this time, as if it were stopped by SIGSTOP.
+        #: Whether the peer is down permanently.
+        self.is_down_permanently = False
+        #: The peer is suspended until this time, as if by SIGSTOP.
         self.paused_until = 0.0
-        #: The peer's monotonic time when it last began to receive, and its term then.
+        #: The monotonic time and the term at the start of the latest iteration.
         self.iteration_began = 0.0
         self.iteration_term = 0
-        #: The time and the term at the beginning of the latest background sync.
+        #: The monotonic time and the term at the start of the latest background sync.
         self.sync_began = (0.0, 0)
-        #: The last index that this sync covers, and the commit index at the beginning of the latest turn.
+        #: The last index of that sync, and the commit index at the start of the latest iteration.
         self.sync_index = self.iteration_commit = 0
-        #: The longest that this process has waited for others beyond the usual time, in seconds.
+        #: The largest timeout extension for slow disks since the process started, in seconds.
         self.disk_allowance = 0.0
-        #: The number of turns in which the peer waited for its disk.
+        #: The number of iterations that blocked on the disk.
         self.slow_iterations = 0
-        #: The messages that have arrived: a peer id and the frames of its reply. For a message to the ROUTER socket,
-        #: the peer id is empty.
+        #: Received messages as (responder id, frames). The id is empty for requests to the ROUTER socket.
         self.inbox: list[tuple[str, list[bytes]]] = []
-        #: Whether the peer is waiting for its disk in the middle of a turn.
+        #: Whether an iteration is in progress, blocked on the disk.
         self.in_iteration = False
         self.compactor: Compactor
         self.transfers: TransferRequests
@@ -273,34 +271,34 @@ class SimulatedPeer:
         self._cluster = cluster
         self._make_machine = machine
         self._random = random
-        self._apply_size_max = 0 if applies_singly else APPLY_SIZE_MAX
+        self._apply_size_max = 0 if single_entry_batches else APPLY_SIZE_MAX
         self._loop: HostLoop
         self._link: PeerLink
         self._applier: Applier
-        # The urls of the peers to which this one has a DEALER socket.
+        # The URLs of the open DEALER sockets, by peer id.
         self._links: dict[str, str] = {}
-        self._turn_at = math.inf
+        self._next_iteration_at = math.inf
         self._is_woken = False
         self._calls: list[Callable[[], None]] = []
-        self._idle_turns = 0
-        self._turned_at = -1.0
+        self._spin_iterations = 0
+        self._last_iteration_at = -1.0
 
     @property
     def running(self) -> Engine:
-        """The engine. Raises AssertionError if the peer is not running."""
+        """The engine of a peer that must be running."""
         if self.engine is None:
             raise AssertionError(f"peer {self.id} is not running")
         return self.engine
 
     @property
     def role(self) -> str:
-        """The role, as in `ZmqRaft.state`, or "down" if there is no process."""
+        """The role, as in `ZmqRaft.state`, or "down"."""
         return self.engine.raft.role.value if self.engine is not None else "down"
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Open the data and start the peer. Raises what a real peer raises if it refuses to start."""
+        """Open the data directory and start the peer. Raises the same startup errors as a real peer."""
         self.stop()
         self.failure, self.disk_allowance = None, 0.0
         self.disk.wall_seconds = self.wall_seconds()
@@ -349,58 +347,58 @@ class SimulatedPeer:
         self.log = log
 
     def stop(self) -> None:
-        """End the process."""
+        """Terminate the process."""
         self.incarnation += 1
         self.engine = None
         self.inbox = []
         self._calls = []
         self._links = {}
         self.in_iteration = False
-        self._turn_at = math.inf
+        self._next_iteration_at = math.inf
 
-    # --- turns --------------------------------------------------------------------------------------------------------
+    # --- iterations ---------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Let the peer take a turn now, even if no message has arrived."""
+        """Schedule an iteration now, even if the inbox is empty."""
         self._is_woken = True
         self.schedule(self._cluster.now)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run a callback in the peer's thread, at the start of its next turn."""
+        """Run a callback in the peer's thread at the start of the next iteration."""
         self._calls.append(callback)
         self.wake()
 
     def deliver(self, peer_id: str, frames: list[bytes]) -> None:
-        """Deliver a reply from a peer, or a message to the ROUTER socket if ``peer_id`` is empty."""
+        """Queue a response from ``peer_id``, or a request if ``peer_id`` is empty."""
         if self.engine is not None:
             self.inbox.append((peer_id, frames))
             self.schedule(self._cluster.now)
 
     def schedule(self, when: float) -> None:
-        """Let the peer look at its inbox and its clock at this time, unless it does so earlier."""
+        """Schedule an iteration at ``when``, unless an earlier one is scheduled."""
         when = max(when, self.paused_until)
-        if self.in_iteration or when >= self._turn_at:
+        if self.in_iteration or when >= self._next_iteration_at:
             return
-        self._turn_at = when
+        self._next_iteration_at = when
         incarnation = self.incarnation
 
-        def turn() -> None:
-            if self.incarnation != incarnation or self._turn_at != when:
+        def iterate() -> None:
+            if self.incarnation != incarnation or self._next_iteration_at != when:
                 return
-            self._turn_at = math.inf
+            self._next_iteration_at = math.inf
             if self.paused_until > self._cluster.now:
                 self.schedule(self.paused_until)
             else:
                 self.guard(self.run_iteration)
 
-        self._cluster.at(when, turn)
+        self._cluster.at(when, iterate)
 
     def later(self, delay: float, step: Callable[[], None]) -> None:
-        """Run a step of the peer's thread after a delay, unless the process has ended by then."""
+        """Run a step in the peer's thread after a delay. A restart cancels it."""
         self._later(delay, partial(self.guard, step))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
-        """Run a step of another thread at a time of the monotonic clock, unless the process has ended by then."""
+        """Run a step in another thread at the monotonic time ``when``. A restart cancels it."""
         self._later(self.clock.delay(when, self._cluster.now), step)
 
     def _later(self, delay: float, step: Callable[[], None]) -> None:
@@ -417,7 +415,7 @@ class SimulatedPeer:
         self._cluster.at(self._cluster.now + delay, run)
 
     def guard(self, step: Callable[[], None]) -> None:
-        """Run a step of the peer's thread. An exception in it ends the peer."""
+        """Run a step in the peer's thread, and stop the peer if it fails."""
         self.disk.wall_seconds = self.wall_seconds()
         try:
             step()
@@ -429,13 +427,10 @@ class SimulatedPeer:
             self._cluster.iteration_finished(self)
 
     def run_iteration(self) -> None:
-        """Take a turn if there is something to do. If the disk is slow, the turn ends later."""
+        """Run an iteration if there is work. With a slow disk, it finishes in a later event."""
         raft, changes = self.running.raft, self.disk.changes
-        self.iteration_began, self.iteration_term, self.iteration_commit = (
-            self.now(),
-            raft.current_term,
-            raft.commit_index,
-        )
+        self.iteration_began = self.now()
+        self.iteration_term, self.iteration_commit = raft.current_term, raft.commit_index
         if not self._loop.begin():
             self._schedule_next()
             return
@@ -443,8 +438,8 @@ class SimulatedPeer:
         has_stored = self.disk.changes > changes or raft.synced_index < raft.log.last_index
         if self.disk.sync_s and has_stored and not self.running.writer.syncs_in_background:
             self.slow_iterations += 1
-            # The thread waits for the disk, and new messages wait for the thread. A leader that syncs in the background
-            # does not wait here. Its sync takes time in `sync`.
+            # The thread blocks on the disk while messages queue up. For background syncs, `sync` adds the latency
+            # instead.
             self.later(self.disk.sync_s, self._finish_iteration)
         else:
             self._finish_iteration()
@@ -452,7 +447,7 @@ class SimulatedPeer:
     def _finish_iteration(self) -> None:
         self._loop.finish()
         self.disk_allowance = max(self.disk_allowance, self.running.raft.disk_allowance)
-        self._cluster.turns += 1
+        self._cluster.iterations += 1
         self._cluster.fast_iterations += self.running.fast_path.is_active
         self.in_iteration = False
         self._schedule_next()
@@ -462,15 +457,17 @@ class SimulatedPeer:
         is_due = deadline <= now or bool(self.inbox or self._calls)
         self._check_spin(is_due)
         when = self._cluster.now if is_due else max(self.clock.when(deadline), self._cluster.now)
-        # With a rounding error, the turn could come just before the deadline.
+        # Rounding could otherwise schedule the iteration just before the deadline.
         self.schedule(when if is_due or self.clock.local(when) >= deadline else when + 1e-9)
 
     def _check_spin(self, is_due: bool) -> None:
-        """Raise AssertionError if the peer takes too many turns without any time passing."""
-        self._idle_turns = self._idle_turns + 1 if is_due and self._cluster.now == self._turned_at else 0
-        self._turned_at = self._cluster.now
-        if self._idle_turns > _IDLE_TURNS_MAX:
-            raise AssertionError(f"peer {self.id} spins: it asks for turn after turn at {self._cluster.now}")
+        """Raise AssertionError if the peer is in a busy loop."""
+        self._spin_iterations = (
+            self._spin_iterations + 1 if is_due and self._cluster.now == self._last_iteration_at else 0
+        )
+        self._last_iteration_at = self._cluster.now
+        if self._spin_iterations > _SPIN_ITERATIONS_MAX:
+            raise AssertionError(f"peer {self.id} is in a busy loop at time {self._cluster.now}")
 
     # --- the host of the loop (`Host`) --------------------------------------------------------------------------------
 
@@ -507,7 +504,7 @@ class SimulatedPeer:
         self.later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
 
     def finish_sync(self, sync: BackgroundSync) -> None:
-        """Run a sync that was begun in the background."""
+        """Complete a background sync."""
         sync.run()
         self.call_soon(lambda: self.running.writer.finish_sync(sync, self.now()))
 
@@ -549,13 +546,13 @@ class SimulatedPeer:
     # --- for the compactor (`CompactionHost`) -------------------------------------------------------------------------
 
     def take_view(self, on_view: ViewHandler) -> None:
-        """Take the view at once, since no batch is being applied."""
+        """Take the view immediately: batches are applied inline, so none is in progress."""
         self._applier.take_view(on_view)
 
     def in_background(
         self, work: Callable[[], Any], on_done: Callable[[Any], None], on_error: Callable[[Any], None]
     ) -> None:
-        """Do all the work at once, 2 ms later."""
+        """Run the work atomically after 2 ms."""
 
         def run() -> None:
             try:
@@ -569,4 +566,4 @@ class SimulatedPeer:
         self.later(0.002, run)
 
     def compacted(self, index: int) -> None:
-        """There is nobody to tell."""
+        """Do nothing: simulated peers have no compaction listeners."""

@@ -1,7 +1,7 @@
-"""Runs one seed: a cluster with clients and faults, which must work again after everything has healed.
+"""Runs one seed: a cluster with clients and faults, which must recover once the faults are healed.
 
-Every run returns a result, whatever happens in it. A violation has a name, so that `shrink` can look for a shorter list
-of faults with the same violation.
+A run always returns a result, even after an exception. Violations are named, so that `shrink` can search for a smaller
+fault plan with the same violation.
 """
 
 from __future__ import annotations
@@ -17,24 +17,23 @@ from zmqraft import constants
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryType, Protocols
 from zmqraft.testing.histories import HistoryError, check_key_values, check_log
+from zmqraft.testing.simulator.applications import Applications, random_update
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
+from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.fault_plan import Fault, draw_faults
 from zmqraft.testing.simulator.faults import Faults
 from zmqraft.testing.simulator.machine import KeyValueMachine
-from zmqraft.testing.simulator.programs import Programs, random_update
-from zmqraft.testing.simulator.protocol_invariants import Violation
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 
-#: How long faults happen, in virtual seconds. After that, the cluster has 20 election timeouts to recover, and some
-#: extra time, because the first timeout after a start is longer.
+#: The length of the fault phase in virtual seconds, and its maximum extension. The cluster then has 20 election
+#: timeouts to recover, plus an allowance for the longer first timeout after a start.
 _FAULTS_S = 4.0
 _FAULTS_LONGER_S = 10.0
 _LIVENESS_TIMEOUTS = 20
 _START_EXTRA_S = 0.6
-#: Short timeouts give many leaders. With widely spread ones, an old leader sometimes goes on for a while beside its
-#: successor.
+#: Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its successor.
 _ELECTION_TIMEOUTS_MS = ((100, 150), (200, 300), (200, 300), (200, 600), (200, 1000))
 #: The maximum size of a message, in bytes.
 _MESSAGE_SIZES = (64, 512, 65536)
@@ -42,7 +41,23 @@ _MESSAGE_SIZES = (64, 512, 65536)
 
 @dataclass
 class RunResult:
-    """The result of a seed. ``violation`` is the name of the broken invariant, or None if all of them held."""
+    """The outcome of one simulation run.
+
+    Attributes:
+        seed: The seed of the run.
+        faults: The fault plan.
+        trace_hash: A hash of all events. Equal hashes mean identical runs.
+        violation: The name of the violated invariant, or None if the run passed.
+        message: The details of the violation.
+        lines: After a violation, the end of the trace and the final state of each peer.
+        events: The number of trace events.
+        committed: The number of committed entries.
+        acknowledged: The number of acknowledged updates.
+        leaders: The number of terms with a leader.
+        iterations: The number of loop iterations of all peers.
+        fast_iterations: How many of them took the fast path.
+        counts: The number of delivered faults, by kind.
+    """
 
     seed: int
     faults: list[Fault]
@@ -54,31 +69,34 @@ class RunResult:
     committed: int = 0
     acknowledged: int = 0
     leaders: int = 0
-    turns: int = 0
+    iterations: int = 0
     fast_iterations: int = 0
     counts: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """What is replicated: a state machine, the updates of the clients, and the part of the state that is compared."""
+    """The state machine and client updates of a simulation.
+
+    Attributes:
+        machine: Creates the state machine each time a peer starts.
+        command: Returns the data of the next update. None selects `KeyValueMachine` commands, and checks their
+            linearizability.
+        state_of: Returns the part of a state machine that must be equal on all peers after each entry.
+        has_applications: Whether peers run an application with replicated objects instead of ``machine``.
+        uses_fast_path: Whether iterations may take the fast path. This must not affect the trace.
+    """
 
     machine: Callable[[], StateMachineBase] = KeyValueMachine
-    #: Returns the data of the next update. None stands for the commands of `KeyValueMachine`.
     command: Callable[[Random], bytes] | None = None
     state_of: Callable[[StateMachineBase], object] | None = None
-    #: Whether each peer has a program with replicated objects, instead of ``machine``.
-    has_programs: bool = False
-    #: Whether turns may be short. The traces must be the same without that.
+    has_applications: bool = False
     uses_fast_path: bool = True
 
 
-def _no_state(_: StateMachineBase) -> None:
-    """Programs get one entry at a time, so that `Programs` can compare their states."""
-
-
 _DEFAULT = Workload()
-OBJECTS = Workload(command=random_update, state_of=_no_state, has_programs=True)
+#: Any ``state_of`` makes peers apply one entry at a time, so that `Applications` can compare their states.
+OBJECTS = Workload(command=random_update, state_of=lambda _: None, has_applications=True)
 
 
 def run_seed(
@@ -88,11 +106,21 @@ def run_seed(
     trace_kept: int | None = 300,
     workload: Workload = _DEFAULT,
 ) -> RunResult:
-    """Run a seed, with its own faults or with the given ones."""
-    # Most objects of a cluster live until its end, so looking for garbage before that only takes time.
+    """Run one simulation.
+
+    Args:
+        seed: Determines the cluster size, settings, clients and faults.
+        faults: A fault plan to use instead of the seed's own.
+        trace_kept: The number of recent trace events to keep, or None for all.
+        workload: The state machine and client updates.
+
+    Returns:
+        The outcome. Violations are reported in it, not raised.
+    """
+    # Most objects live until the end of the run, so garbage collection would only waste time.
     was_enabled = gc.isenabled()
     gc.disable()
-    # Faults are expected here, and what peers say about them does not matter.
+    # Log messages about injected faults are noise.
     logger = logging.getLogger("zmqraft")
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
@@ -105,7 +133,9 @@ def run_seed(
 
 
 def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None, workload: Workload) -> RunResult:
-    drawn = draw_faults(seed, _FAULTS_S, with_programs=workload.has_programs) if faults is None else list(faults)
+    drawn = (
+        draw_faults(seed, _FAULTS_S, with_applications=workload.has_applications) if faults is None else list(faults)
+    )
     random = Random(f"{seed} run")
     size = random.choice((1, 3, 3, 3, 3, 5))
     timeouts = random.choice(_ELECTION_TIMEOUTS_MS)
@@ -120,23 +150,25 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         index_file_capacity=random.choice((4, 16, 16)),
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
-        # Clocks are set by up to 9 hours: more than the first of these, and less than the second. Programs with wrong
-        # clocks write wrong times to the log. With the first one, the right times could then count as forgotten.
-        request_id_ttl=max(random.choice((20 * 60_000, 24 * 3600_000)), 24 * 3600_000 if workload.has_programs else 0),
+        # Clocks jump by up to 9 hours, which is between these two TTLs. Applications with skewed clocks write future
+        # timestamps to the log, so with the short TTL, valid request ids could count as expired.
+        request_id_ttl=max(
+            random.choice((20 * 60_000, 24 * 3600_000)), 24 * 3600_000 if workload.has_applications else 0
+        ),
     )
     if not workload.uses_fast_path:
         cluster.limits.fast_path_s = 0.0
-    programs = None
-    if workload.has_programs:
-        has_right_clocks = not any(fault.kind.startswith("clock") for fault in drawn)
-        programs = Programs(cluster, Random(f"{seed} programs"), has_right_clocks=has_right_clocks)
-    run = _Run(cluster, drawn, random, workload, programs)
-    violation = None
-    message = ""
+    applications = None
+    if workload.has_applications:
+        has_accurate_clocks = not any(fault.kind.startswith("clock") for fault in drawn)
+        # The label is part of the seed: changing it changes every run.
+        applications = Applications(cluster, Random(f"{seed} programs"), has_accurate_clocks=has_accurate_clocks)
+    run = _Run(cluster, drawn, random, workload, applications)
+    violation, message = None, ""
     cluster.limits.append_size_max = random.choice(_MESSAGE_SIZES)
     cluster.limits.fragment_size_min = random.choice(_MESSAGE_SIZES) // 2
     try:
-        run.go()
+        run.execute()
         if faults is None and run.faults.undelivered:
             raise Violation("undelivered", f"these faults never had an effect: {', '.join(run.faults.undelivered)}")
     except HistoryError as error:
@@ -146,8 +178,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     except Exception as error:
         violation, message = f"exception {type(error).__name__}", repr(error)
     finally:
-        if programs is not None:
-            programs.close()
+        if applications is not None:
+            applications.close()
     return RunResult(
         seed,
         drawn,
@@ -159,7 +191,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         len(cluster.invariants.committed),
         cluster.invariants.acknowledged,
         len(cluster.invariants.leaders),
-        cluster.turns,
+        cluster.iterations,
         cluster.fast_iterations,
         run.faults.delivered,
     )
@@ -172,16 +204,16 @@ class _Run:
         faults: list[Fault],
         random: Random,
         workload: Workload,
-        programs: Programs | None,
+        applications: Applications | None,
     ) -> None:
         self.cluster = cluster
-        self.faults = Faults(cluster, faults, programs)
-        self._programs = programs
+        self.faults = Faults(cluster, faults, applications)
+        self._applications = applications
         self._random = random
         self._workload = workload
         self._clients: list[SimulatedClient] = []
 
-    def go(self) -> None:
+    def execute(self) -> None:
         cluster, random = self.cluster, self._random
         cluster.start()
         self._clients = [
@@ -193,37 +225,37 @@ class _Run:
                 think_s=random.choice((0.02, 0.05, 0.1, 0.2)),
                 keys=random.choice((1, 3)),
                 timeout=random.choice((0.15, 0.5)),
-                # The first client mostly writes, so that something happens.
+                # The first client mostly writes, so that the log grows.
                 reads=random.choice((0.05, 0.4, 0.95, 0.95) if number else (0.05, 0.05, 0.4)),
                 command=self._workload.command,
             )
             for number in range(random.choice((1, 2, 2, 3)))
         ]
-        self._intrude()
+        self._send_unauthenticated()
         cluster.run(_FAULTS_S)
         longest = cluster.now + _FAULTS_LONGER_S
-        while not self.faults.all_have_come and cluster.now < longest:
+        while not self.faults.all_delivered and cluster.now < longest:
             cluster.run(0.1)
         self.faults.heal()
         for client in self._clients:
             client.stop()
         self._check_liveness()
-        if self._programs is not None:
-            # Another change of members could leave too few for the checks of `finish`.
+        if self._applications is not None:
+            # A pending membership change could leave too few members for the checks in `finish`.
             operator = self.faults.operator
-            cluster.run_until(lambda: operator is None or operator.is_idle, 5.0, "the end of all changes of members")
-            cluster.run_until(self._is_settled, 5.0, "equal logs after that")
-            self._programs.finish()
+            cluster.run_until(lambda: operator is None or operator.is_idle, 5.0, "membership changes to finish")
+            cluster.run_until(self._is_settled, 5.0, "logs to converge")
+            self._applications.finish()
         self._check_histories()
 
-    def _intrude(self) -> None:
-        """Send updates with a wrong secret. No peer may answer them or append them."""
+    def _send_unauthenticated(self) -> None:
+        """Send updates with a wrong secret, which peers must neither append nor respond to."""
         cluster, random = self.cluster, self._random
 
-        def is_answered(peer_id: str, frames: list[bytes]) -> None:
-            raise Violation("secret", f"{peer_id} answers a message with a wrong secret")
+        def on_response(peer_id: str, frames: list[bytes]) -> None:
+            raise Violation("secret", f"{peer_id} responds to a message with a wrong secret")
 
-        cluster.clients["intruder"] = is_answered
+        cluster.clients["intruder"] = on_response
         frames = Protocols.REQUEST_UPDATE.encode_request(constants.REQUEST_UPDATE, b"guessed", b"[]")
         for number in range(2):
             request_id = (1_800_000_000 + number).to_bytes(4, "big") + b"intruder"
@@ -237,14 +269,14 @@ class _Run:
     def _check_liveness(self) -> None:
         """Check that the cluster recovers within 20 election timeouts.
 
-        It must commit a new entry and answer all requests, and all logs must become equal. This holds for every seed,
-        because a healthy quorum is always running after everything has healed. Its peers have all their data, and they
-        are a majority of each list in every configuration that any peer has at the end of its log.
+        It must commit a new entry and complete all requests, and the logs must converge. This holds for every seed,
+        because healing always leaves a healthy quorum: peers with all their data, which form a majority of each voter
+        set in every peer's latest configuration.
         """
         cluster = self.cluster
         longest = max(peer.settings.election_timeout_max for peer in cluster.peers.values()) / 1000
         end = cluster.now + _LIVENESS_TIMEOUTS * longest + _START_EXTRA_S
-        cluster.run_until(cluster.leader, end - cluster.now, "a leader that a majority follows")
+        cluster.run_until(cluster.leader, end - cluster.now, "a leader with a quorum")
         before = len(cluster.invariants.committed)
         self._clients[0].update()
         refused = self._clients[0].refused
@@ -253,9 +285,8 @@ class _Run:
             end - cluster.now,
             "a new entry",
         )
-        cluster.run_until(lambda: all(client.is_idle for client in self._clients), 5.0, "the end of all requests")
-
-        cluster.run_until(self._is_settled, max(end - cluster.now, 1.0), "equal logs, and the end of a change,")
+        cluster.run_until(lambda: all(client.is_idle for client in self._clients), 5.0, "all requests to complete")
+        cluster.run_until(self._is_settled, max(end - cluster.now, 1.0), "logs and membership to converge")
 
     def _is_settled(self) -> bool:
         cluster = self.cluster
@@ -268,12 +299,12 @@ class _Run:
         if not all(map(cluster.invariants.is_admitted, members)):
             return False
         peers = [cluster.peers[peer_id] for peer_id in members]
-        return cluster.invariants.logs_are_equal([peer.id for peer in peers if not peer.is_gone])
+        return cluster.invariants.logs_are_equal([peer.id for peer in peers if not peer.is_down_permanently])
 
     def _check_histories(self) -> None:
         history = [operation for client in self._clients for operation in client.history]
-        # Programs with replicated objects write to the log, too.
-        known = None if self._programs is None else {operation.request_id for operation in history}
+        # Applications with replicated objects also write to the log.
+        known = None if self._applications is None else {operation.request_id for operation in history}
         log = [
             entry.request_id if entry.kind is EntryType.STATE and (known is None or entry.request_id in known) else None
             for entry in self.cluster.invariants.committed
@@ -289,8 +320,16 @@ class _Run:
 
 
 def shrink(result: RunResult, *, runs_max: int = 120, workload: Workload = _DEFAULT) -> RunResult:
-    """Look for fewer faults that cause the same violation, and return the result of that run. This is the delta
-    debugging of Zeller and Hildebrandt: leave out halves, quarters and so on, as long as the violation stays."""
+    """Minimize the fault plan of a failed run by delta debugging (Zeller and Hildebrandt).
+
+    Args:
+        result: A run with a violation.
+        runs_max: The maximum number of reruns.
+        workload: The workload of the original run.
+
+    Returns:
+        The run with the fewest faults found that has the same violation.
+    """
     best = result
     runs = 0
     size = max(len(best.faults) // 2, 1)

@@ -1,4 +1,4 @@
-"""Runs the tasks of replicated objects, and the sessions of clients, in virtual time."""
+"""Coroutine scheduling and client connections in virtual time, for replicated objects."""
 
 from __future__ import annotations
 
@@ -8,20 +8,18 @@ from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, S
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import ClusterInfo, ClusterInfoRequest, MessageRequest, Request, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.protocol import new_request_id
 from zmqraft.replicated.runner import Runner
-
-if TYPE_CHECKING:
-    from zmqraft.testing.simulator.cluster import SimulatedCluster
+from zmqraft.testing.simulator.network import Network
 
 _T = TypeVar("_T")
 
-#: The timeouts of clients, in seconds.
+#: Client timeouts, in seconds.
 _TIMEOUT_S = 0.5
 _GRACE_DELAY_S = 0.1
 
@@ -34,11 +32,21 @@ class Process(Protocol):
     def now(self) -> float: ...
     def wall_seconds(self) -> float: ...
     def call_at(self, when: float, step: Callable[[], None]) -> None:
-        """Run a step at this time, or at once if it is over, unless the process has ended by then."""
+        """Run a step at ``when``, or immediately if that is past. Process exit cancels it."""
 
 
-class _Pause:
-    """Suspends a task. ``begin`` gets a function that resumes it."""
+class ClientNetwork(Protocol):
+    """The part of `SimulatedCluster` that clients connect through."""
+
+    network: Network
+    clients: dict[str, Callable[[str, list[bytes]], None]]
+
+    def new_endpoint(self, process_id: str) -> str: ...
+    def id_of(self, url: str) -> str: ...
+
+
+class _Suspend:
+    """Suspends a task, and passes ``begin`` a callback that resumes it."""
 
     def __init__(self, begin: Callable[[Callable[[], None]], object]) -> None:
         self._begin = begin
@@ -47,15 +55,14 @@ class _Pause:
         yield self._begin
 
 
-class _Ended(BaseException):
-    """Ends a coroutine after the run."""
+class _Cancelled(BaseException):
+    """Cancels a coroutine at the end of the run."""
 
 
 class _Task:
-    """A coroutine that waits only for a `_Pause`."""
+    """A coroutine that only awaits `_Suspend`. It is in ``tasks`` until it finishes."""
 
     def __init__(self, process: Process, coroutine: Coroutine[Any, Any, None], tasks: set[_Task]) -> None:
-        """``tasks`` are the unfinished tasks of the process."""
         self._process = process
         self._coroutine = coroutine
         self._tasks = tasks
@@ -83,16 +90,16 @@ class _Task:
         return self in self._tasks
 
     def end(self) -> None:
-        """End the coroutine. Just closing it does not work with asynchronous generators."""
-        with contextlib.suppress(_Ended):
-            self._coroutine.throw(_Ended())
+        """Cancel the coroutine. ``close()`` does not work with asynchronous generators."""
+        with contextlib.suppress(_Cancelled):
+            self._coroutine.throw(_Cancelled())
 
     def join(self) -> None:
-        """Return at once, because nothing can happen while the caller waits."""
+        """Return immediately: virtual time cannot advance while the caller blocks."""
 
 
 class _Signal:
-    """Wakes one task."""
+    """An auto-reset event with a single waiter."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -110,15 +117,15 @@ class _Signal:
                 self._process.call_at(deadline, resume)
 
         if not self._is_set:
-            await _Pause(begin)
+            await _Suspend(begin)
         is_set, self._is_set = self._is_set, False
         return is_set
 
 
 class SimulatedRunner(Runner):
-    """Runs everything of a process in the thread of the simulator."""
+    """Runs all tasks of a process in the simulator's thread."""
 
-    def __init__(self, cluster: SimulatedCluster, process: Process, random: Random) -> None:
+    def __init__(self, cluster: ClientNetwork, process: Process, random: Random) -> None:
         self._cluster = cluster
         self._process = process
         self._random = random
@@ -141,7 +148,7 @@ class SimulatedRunner(Runner):
         return _Task(self._process, coroutine, self._tasks)
 
     def close(self) -> None:
-        """End all tasks. Nothing may happen in the cluster after that."""
+        """Cancel all tasks. The cluster must not run afterwards."""
         for task in self._tasks:
             task.end()
 
@@ -150,7 +157,7 @@ class SimulatedRunner(Runner):
 
     async def result(self, future: Future[_T]) -> _T:
         if not future.done():
-            await _Pause(lambda resume: future.add_done_callback(lambda _: resume()))
+            await _Suspend(lambda resume: future.add_done_callback(lambda _: resume()))
         return future.result()
 
     def connect(self, url: str, secret: bytes) -> SimulatedConnection:
@@ -161,11 +168,11 @@ class SimulatedRunner(Runner):
 
 
 class SimulatedConnection:
-    """A client with a real session and simulated connections. Its methods are those of `ZmqRaftClient`."""
+    """A real `ClientSession` on the simulated network, with a subset of the methods of `ZmqRaftClient`."""
 
     def __init__(
         self,
-        cluster: SimulatedCluster,
+        cluster: ClientNetwork,
         process: Process,
         peers: Sequence[tuple[str | None, str]],
         secret: bytes,
@@ -178,7 +185,7 @@ class SimulatedConnection:
         self._session = ClientSession(
             peers, secret=secret, timeout=_TIMEOUT_S, grace_delay_s=_GRACE_DELAY_S, follows_leader=follows_leader
         )
-        # The endpoint of the connection, and of those to other peers.
+        # The endpoints of the main connection, and of the connection that polls the other peers.
         self._name, self._others = cluster.new_endpoint(process.id), cluster.new_endpoint(process.id)
         cluster.clients[self._name] = lambda peer_id, frames: process.call_at(
             0.0, partial(self._receive, self._link, frames)
@@ -238,7 +245,7 @@ class SimulatedConnection:
             self._step()
 
     def _step(self) -> None:
-        """Do what is due, and send what there is to send."""
+        """Run the session's timers, and flush its outgoing messages."""
         session, cluster, now = self._session, self._cluster, self._process.now()
         session.tick(now)
         if self._link != session.link:
@@ -249,10 +256,10 @@ class SimulatedConnection:
         while self._target and (frames := session.next_frames()) is not None:
             cluster.network.send(self._name, self._target, [*frames])
             session.sent()
-        if session.others and (question := session.take_poll()) is not None:
-            # A DEALER would ask them in turn.
+        if session.others and (poll := session.take_poll()) is not None:
+            # Approximates the round-robin of a DEALER socket.
             cluster.network.send(
-                self._others, cluster.id_of(session.others[int(now * 1000) % len(session.others)]), question
+                self._others, cluster.id_of(session.others[int(now * 1000) % len(session.others)]), poll
             )
         self._schedule(now)
 

@@ -1,6 +1,6 @@
-"""The trace of a run: a hash over all events, and the text of the last ones.
+"""The trace of a run: a hash of all events, and a buffer of the most recent ones.
 
-Two runs with the same hash did exactly the same, byte by byte. Text is produced only on request.
+Runs with equal hashes are identical byte for byte. Events are formatted lazily.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Trace:
         self.count = 0
 
     def note(self, now: float, what: str, frames: Sequence[bytes] = ()) -> None:
-        """Add an event. ``frames`` is the message that it is about."""
+        """Record an event, with the frames of the message that it concerns."""
         self.count += 1
         self._hash.update(b"".join((_TIME.pack(now), what.encode(), *frames)))
         self._events.append((now, what, frames))
@@ -47,11 +47,11 @@ class Trace:
 
     def lines(self) -> list[str]:
         """Return the kept events as text."""
-        return [f"{now:10.6f}  {what}{_described(frames)}" for now, what, frames in self._events]
+        return [f"{now:10.6f}  {what}{_format_message(frames)}" for now, what, frames in self._events]
 
 
-def _described(frames: Sequence[bytes]) -> str:
-    """Describe a message to a ROUTER, which begins with an identity. Any other message is shown as bytes."""
+def _format_message(frames: Sequence[bytes]) -> str:
+    """Format a request, which starts with a routing identity. Other messages are shown as raw frames."""
     if not frames:
         return ""
     if len(frames) > 3 and (protocol := _REQUESTS.get(frames[2])) is not None:

@@ -1,7 +1,7 @@
-"""Runs programs with replicated objects on simulated peers, and observers beside them.
+"""Runs applications with replicated objects on simulated peers and observers.
 
-The programs call commands, and repeat calls whose outcome is unknown. `old_program` is updated to `new_program`, peer
-by peer, with some steps back. After the same entry, the states of all peers with the same program must be equal.
+The applications call commands, and retry calls whose outcome is unknown. `app_v1` gets a rolling upgrade to `app_v2`,
+with occasional rollbacks. Replicas with the same code version must have equal states after the same entry.
 """
 
 from __future__ import annotations
@@ -31,27 +31,26 @@ from zmqraft.replicated.observer import Observation
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.replica import MAGIC, codec_for, encode_call
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
+from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.peer import Clock, PeerLink, SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import Violation
 from zmqraft.testing.simulator.runner import Process, SimulatedRunner
 
 _T = TypeVar("_T")
 
-#: How long each program waits between two calls on average, and for the outcome of a call, in seconds.
+#: The mean time between calls, the call timeout, and the lease duration, in seconds.
 _THINK_S = 0.25
 _DEADLINE_S = 1.5
 _LEASE_S = 0.6
-#: How long the programs may take to work again after the cluster does, in seconds.
+#: How long the applications may take to recover after the cluster has, in seconds.
 _RECOVERY_S = 40.0
-#: The states are compared after each entry whose index is a multiple of this, because that takes long. A difference
-#: stays.
+#: Comparing states is slow, so do it only at multiples of this index. A divergence persists until then.
 _COMPARED = 4
-#: What other programs write to the log. Nobody can decode the last two.
-_FOREIGN = (b"{}", MAGIC + b"\x94\xa1x\x00\xc0\xc0", MAGIC + b"\xc1" * 9)
+#: Entries from unrelated writers. The last two cannot be decoded.
+_UNRELATED_ENTRIES = (b"{}", MAGIC + b"\x94\xa1x\x00\xc0\xc0", MAGIC + b"\xc1" * 9)
 
 
 def _load(name: str) -> ModuleType:
-    """Import a program like one of a user. What the modules of zmqraft itself define is not a value of a program."""
+    """Import an application as a top-level module, because the codec does not register types defined in zmqraft."""
     spec = importlib.util.spec_from_file_location(name, Path(__file__).with_name(f"{name}.py"))
     assert spec is not None
     assert spec.loader is not None
@@ -60,31 +59,31 @@ def _load(name: str) -> ModuleType:
     return module
 
 
-_OLD, _NEW = _PROGRAMS = (_load("old_program"), _load("new_program"))
+_OLD, _NEW = _VERSIONS = (_load("app_v1"), _load("app_v2"))
 _codec = codec_for([_OLD.Ledger])
 
 
 def random_update(random: Random) -> bytes:
-    """Return the data of an update from a program without the objects: a call, or something that nobody understands."""
+    """Return the data of an update from a plain client: an encoded call, or an unrelated entry."""
     if random.random() < 0.2:
-        return random.choice(_FOREIGN)
+        return random.choice(_UNRELATED_ENTRIES)
     arguments = {"call": f"client {random.getrandbits(40)}", "note": _OLD.Note("from a client")}
     return encode_call(_codec, "Ledger.write", 0, arguments, {})
 
 
 @dataclass(eq=False)
 class _Call:
-    """A call of a program. It keeps its request id when it is repeated, also by the next process."""
+    """A command call. Retries keep its request id, even from another process."""
 
     number: int
     request_id: bytes
 
 
 class _Node(Node):
-    """A node that gives nobody a state that a fault has altered."""
+    """A node with extra checks, which never serves a snapshot of deliberately corrupted state."""
 
-    program: ModuleType
-    calls: _Program
+    module: ModuleType
+    calls: _Application
     is_altered = False
 
     def compare_often(self) -> None:
@@ -98,7 +97,7 @@ class _Node(Node):
 
     def forget_history(self) -> None:
         def fail() -> None:
-            raise Violation("replica", f"{self.replica.id} believes that the cluster was started anew")
+            raise Violation("replica", f"{self.replica.id} believes that the cluster was reinitialized")
 
         self.runner.call_soon(fail)  # the caller would catch an exception
 
@@ -107,7 +106,7 @@ class _Node(Node):
 
         def check() -> None:
             if index < before:
-                raise Violation("replica", f"the state of {self.replica.id} has gone back from {before} to {index}")
+                raise Violation("replica", f"the state of {self.replica.id} rolled back from {before} to {index}")
 
         self.runner.call_soon(check)  # the caller would catch an exception
         super()._replace(index, parts, missed)
@@ -115,7 +114,7 @@ class _Node(Node):
 
 
 class _Machine(Machine):
-    """Starts the node of a peer together with it, and has its state checked after each entry."""
+    """Starts a node with its peer, and checks its state after each entry."""
 
     inline = True
     link: Link
@@ -135,13 +134,13 @@ class _Machine(Machine):
         self._check(self.node, entries.last_index)
 
 
-class _Program(PeerBase):
-    """The calls of a program. They have the code of a real peer."""
+class _Application(PeerBase):
+    """An application's API, which shares its implementation with a real `Peer`."""
 
     def __init__(self, node: _Node) -> None:
         self.node = node
-        #: How many calls are under way.
-        self.under_way = 0
+        #: The number of calls in flight.
+        self.in_flight = 0
         self._begin(node, wait=False, timeout=_DEADLINE_S)
 
     def _new_signal(self) -> Signal:
@@ -164,7 +163,7 @@ class _Program(PeerBase):
         await self._refresh()
 
     async def run_on_one(self, name: str, function: Callable[[Lease], Awaitable[None]]) -> None:
-        """See `Peer.run_on_one`. There is no ``finally``, because a process that is killed does nothing more."""
+        """See `Peer.run_on_one`. There is no ``finally``, because a killed process cannot clean up."""
         lease, ended, now = await self._acquire(name, _LEASE_S), self._new_signal(), self._node.now
         self._node.runner.start("renews", self._renew(lease, _LEASE_S, lambda seconds: ended.wait(now() + seconds)))
         await function(lease)
@@ -192,32 +191,34 @@ class _Observer:
         self._cluster.at(self._cluster.now + delay, lambda: None if self.has_ended else step())
 
 
-class Programs:
-    """The programs of all peers, and an observer from time to time."""
+class Applications:
+    """Runs an application on every peer, and intermittently on an observer.
 
-    def __init__(self, cluster: SimulatedCluster, random: Random, *, has_right_clocks: bool) -> None:
-        """Without right clocks, two programs may hold the same lock, and leaders may refuse updates."""
+    Unless ``has_accurate_clocks`` is set, two processes may hold the same lock, and leaders may reject updates.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, random: Random, *, has_accurate_clocks: bool) -> None:
         self._cluster = cluster
         self._random = random
-        self._has_right_clocks = has_right_clocks
-        cluster.has_wrong_ids = not has_right_clocks
+        self._has_accurate_clocks = has_accurate_clocks
+        cluster.has_skewed_request_ids = not has_accurate_clocks
         cluster.make_machine = self._start
-        #: The program of each peer.
-        self.programs: defaultdict[str, ModuleType] = defaultdict(lambda: _OLD)
+        #: The code version of each peer.
+        self.versions: defaultdict[str, ModuleType] = defaultdict(lambda: _OLD)
         self._nodes: dict[str, _Node] = {}
         self._runners: list[SimulatedRunner] = []
         self._observer: _Observer | None = None
-        # By index and program: the id of the first process that had this state.
+        # By index and code version: the first process to reach the index, and its state.
         self._states: dict[tuple[int, str], tuple[str, bytes]] = {}
-        # The calls whose outcome no process knows yet, and the outcome of the others, by number.
+        # The calls with an unknown outcome, and the known outcomes by call number.
         self._unknown: list[_Call] = []
         self._outcomes: dict[int, Any] = {}
         # The index of the last entry with a known outcome, and the acknowledged notes in the ledger.
         self._acknowledged = 0
         self._written: set[str] = set()
-        # The latest lease of each process. It goes on when the process is killed.
+        # The latest lease of each process, which outlives a killed process.
         self._leases: dict[str, Lease] = {}
-        # The first entry after which all members have had the new program, and the first that an old program refused.
+        # The index at which all members had version 2, and the first index that version 1 could not apply.
         self._upgraded_at = self._refused_at = math.inf
         self._has_altered = False
         self._is_over = False
@@ -227,41 +228,39 @@ class Programs:
     # --- processes ----------------------------------------------------------------------------------------------------
 
     def _start(self, peer: SimulatedPeer) -> _Machine:
-        """Create the state machine of a peer, with a program around it."""
-        node = self._new_node(peer, self.programs[peer.id], lambda _: machine.link)
+        """Create a peer's state machine, and start its application."""
+        node = self._new_node(peer, self.versions[peer.id], lambda _: machine.link)
         machine = _Machine(node, self._check)
         return machine
 
-    def _new_node(
-        self, process: Process, program: ModuleType, connect: Callable[[Node], Link], **options: Any
-    ) -> _Node:
+    def _new_node(self, process: Process, module: ModuleType, connect: Callable[[Node], Link], **options: Any) -> _Node:
         cluster = self._cluster
         runner = SimulatedRunner(cluster, process, Random(self._random.random()))
         self._runners.append(runner)
         peers = {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids}
-        objects = [make() for make in program.OBJECTS]
+        objects = [make() for make in module.OBJECTS]
         node = self._nodes[process.id] = _Node(
             process.id, peers, objects, runner, secret=SECRET, connect=connect, **options
         )
-        node.program = program
+        node.module = module
         node.compare_often()
-        node.calls = _Program(node)
+        node.calls = _Application(node)
         for work in (self._call_commands, self._read, self._hold_lock):
             runner.start(work.__name__, work(node.calls, Random(self._random.random())))
         return node
 
     def _change_observer(self) -> None:
-        """Now and then, end the observer, or start one."""
+        """Start or stop the observer, and schedule the next change."""
         if not self._is_over:
             if self._observer is None:
-                self._observe(self._random.choice(_PROGRAMS))
+                self._observe(self._random.choice(_VERSIONS))
             else:
                 self._end_observer()
             self._cluster.at(self._cluster.now + self._random.uniform(0.1, 5.0), self._change_observer)
 
-    def _observe(self, program: ModuleType) -> _Node:
+    def _observe(self, module: ModuleType) -> _Node:
         self._observer = _Observer(self._cluster, next(self._numbers))
-        node = self._new_node(self._observer, program, Observation, is_member=False)
+        node = self._new_node(self._observer, module, Observation, is_member=False)
         node.start()
         node.runner.start("check", self._watch(node))
         return node
@@ -275,9 +274,9 @@ class Programs:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    async def _call_commands(self, program: _Program, random: Random) -> None:
-        """Call commands, as long as the process lives. Calls of earlier processes may be repeated."""
-        node = program.node
+    async def _call_commands(self, app: _Application, random: Random) -> None:
+        """Call commands until the process exits, and retry some calls of earlier processes."""
+        node = app.node
         pause = node.runner.new_signal()
         while self._unknown or not self._is_over:
             await pause.wait(node.now() + random.expovariate(1 / _THINK_S))
@@ -288,32 +287,32 @@ class Programs:
                 self._unknown.append(call)
             else:
                 return
-            node.runner.start("call", self._call(program, call))
+            node.runner.start("call", self._call(app, call))
 
-    async def _call(self, program: _Program, call: _Call) -> None:
-        command, arguments = self._command(program.node, call.number)
+    async def _call(self, app: _Application, call: _Call) -> None:
+        command, arguments = self._command(app.node, call.number)
         outcome: Any = None
         is_known = True
-        program.under_way += 1
+        app.in_flight += 1
         try:
-            outcome = await program.options(request_id=call.request_id).apply(command, **arguments)
+            outcome = await app.options(request_id=call.request_id).apply(command, **arguments)
         except RequestExpiredError:
-            pass  # the clock of the process was wrong when it created the request id
+            pass  # the clock of the process was skewed when it created the request id
         except RequestError:
             is_known = False
         except (CommandError, ValueError) as error:
             outcome = repr(error)
-        program.under_way -= 1
+        app.in_flight -= 1
         if is_known and call in self._unknown:
             self._unknown.remove(call)
         if outcome is not None:
-            self._ended(program, call, command, outcome)
+            self._ended(app, call, command, outcome)
 
-    def _ended(self, program: _Program, call: _Call, command: BoundCommand[..., Any], outcome: Any) -> None:
-        """Check the outcome of a call. The next process of another peer may hear of it once more."""
+    def _ended(self, app: _Application, call: _Call, command: BoundCommand[..., Any], outcome: Any) -> None:
+        """Check the outcome of a call, which must be the same for every retry."""
         index = self._cluster.invariants.indexes.get(call.request_id)
         if index is None:
-            raise Violation("outcome", f"{program.id} has a result of call {call.number}, but it is not committed")
+            raise Violation("outcome", f"{app.id} has a result of call {call.number}, but it is not committed")
         self._acknowledged = max(self._acknowledged, index)
         first = self._outcomes.setdefault(call.number, outcome)
         if outcome != first:
@@ -323,13 +322,13 @@ class Programs:
 
     @staticmethod
     def _command(node: _Node, number: int) -> tuple[BoundCommand[..., Any], dict[str, Any]]:
-        """Return the command of a call and its arguments. The new program uses everything that is new."""
+        """Return the command and arguments of a call. Version 2 uses all of its new features."""
         random = Random(number)
-        program = node.program
+        module = node.module
         objects: dict[str, Any] = node.replica.objects
         ledger, store = objects["Ledger"], objects["KeyValue"]
         key, ttl = random.choice("abc"), random.choice((None, 0.3, 2.0))
-        note = program.Note("from a program", random.choice([*program.Color]))
+        note = module.Note("from a program", random.choice([*module.Color]))
         calls: list[tuple[Any, dict[str, Any]]] = [
             (ledger.write, {"call": str(number), "note": note}),
             (ledger.write, {"call": str(number), "note": note}),
@@ -337,63 +336,61 @@ class Programs:
             (store.put, {"key": key, "value": number, "ttl": ttl}),
             (store.delete, {"key": key}),
         ]
-        if program is _NEW:
+        if module is _NEW:
             calls[1][1]["factor"] = 2
             calls[2:3] = [(ledger.weigh, {"call": str(number - 1)})]
             calls[4:5] = [(objects["Counter"].add, {})]
         return random.choice(calls)
 
-    async def _read(self, program: _Program, random: Random) -> None:
+    async def _read(self, app: _Application, random: Random) -> None:
         """Check that reads after a refresh are not stale."""
-        node = program.node
+        node = app.node
         pause = node.runner.new_signal()
         while not self._is_over:
             await pause.wait(node.now() + random.expovariate(1 / _THINK_S))
             least = self._acknowledged
             with contextlib.suppress(RequestError):
-                await program.refresh()
+                await app.refresh()
                 if node.replica.index < least:
-                    raise Violation(
-                        "stale", f"after a refresh, {program.id} is at entry {node.replica.index}, not {least}"
-                    )
+                    raise Violation("stale", f"after a refresh, {app.id} is at entry {node.replica.index}, not {least}")
 
-    async def _hold_lock(self, program: _Program, random: Random) -> None:
-        """Check that no other program holds the lock while this one does."""
-        node = program.node
+    async def _hold_lock(self, app: _Application, random: Random) -> None:
+        """Check mutual exclusion of a lock."""
+        node = app.node
         pause = node.runner.new_signal()
 
         async def hold(lease: Lease) -> None:
-            self._leases[program.id] = lease
+            self._leases[app.id] = lease
             for _ in range(random.randrange(10)):
                 holders = [holder for holder, held in self._leases.items() if held.is_held]
-                if len(holders) > 1 and self._has_right_clocks:
+                if len(holders) > 1 and self._has_accurate_clocks:
                     raise Violation("lock", f"{' and '.join(holders)} hold the same lock")
                 if self._is_over:
                     break
                 await pause.wait(node.now() + 0.1)
-            del self._leases[program.id]
+            del self._leases[app.id]
 
         while not self._is_over:
-            program.under_way += 1
+            app.in_flight += 1
             with contextlib.suppress(RequestError, CommandError):
-                await program.run_on_one("work", hold)
-            program.under_way -= 1
+                await app.run_on_one("work", hold)
+            app.in_flight -= 1
             await pause.wait(node.now() + random.expovariate(1 / _THINK_S))
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def change(self, peer: SimulatedPeer, random: Random) -> None:
-        """Choose the program that the next process of a peer runs."""
-        self.programs[peer.id] = random.choice((_OLD, _NEW, _NEW, _NEW))
+        """Choose the code version for a peer's next start."""
+        self.versions[peer.id] = random.choice((_OLD, _NEW, _NEW, _NEW))
 
     def alter(self, peer: SimulatedPeer) -> bool:
-        """Alter the state of a peer behind its back. Return whether the others will notice."""
+        """Corrupt a peer's state if the other members can detect it. Return whether it was corrupted."""
         node = self._nodes[peer.id]
         members = [self._nodes[each] for each in peer.running.raft.configuration.urls if each in self._nodes]
         if len(members) < 3 or any(each.is_altered or each.failure is not None for each in members):
             return False
         ledger: Any = node.replica.objects["Ledger"]
-        ledger.notes["altered"] = node.program.Note("altered")
+        ledger.notes["altered"] = node.module.Note("altered")
         node.is_altered = self._has_altered = True
         return True
 
@@ -407,10 +404,10 @@ class Programs:
                 self._check(node)
 
     def _check(self, node: _Node, last_index: float = math.inf) -> None:
-        """Check a process after it has applied an entry. ``last_index`` is that of the last entry of a peer."""
+        """Check a process after it has applied an entry. For a peer, ``last_index`` is the index of that entry."""
         replica, index = node.replica, node.replica.index
         agreement = replica.agreement
-        if node.program is _NEW and agreement.versions.get("Ledger") == 2 and self._upgraded_at == math.inf:
+        if node.module is _NEW and agreement.versions.get("Ledger") == 2 and self._upgraded_at == math.inf:
             self._upgraded_at = index
             schemas = [
                 agreement.schemas[peer_id] for peer_id in agreement.configured or () if peer_id in agreement.schemas
@@ -421,37 +418,37 @@ class Programs:
             return
         if node.failure is not None:
             if self._has_altered:
-                return  # with only two members left, the right state may seem to be wrong
-            if node.program is _NEW:
+                return  # with only two members left, the correct replica may be the one that fails
+            if node.module is _NEW:
                 raise Violation("replica", f"after entry {index}, the objects of {replica.id} fail: {node.failure}")
             self._refused_at = min(self._refused_at, last_index)
             return
         if index % _COMPARED:
             return
         state = b"".join(replica.snapshot())
-        first_id, first = self._states.setdefault((index, node.program.__name__), (replica.id, state))
+        first_id, first = self._states.setdefault((index, node.module.__name__), (replica.id, state))
         if state != first:
             raise Violation(
                 "replicas", f"after entry {index}, the objects of {replica.id} differ from those of {first_id}"
             )
 
     def finish(self) -> None:
-        """Update all programs that are still old, and check that everything works again."""
+        """Upgrade all remaining peers, and check that the applications recover."""
         cluster = self._cluster
         leader = cluster.leader()
         assert leader is not None
         members = [peer for peer in cluster.alive if peer.id in leader.running.raft.configuration.urls]
-        # If only an altered state counted for a while, the peers with the right one have failed.
+        # If a corrupted state was the reference for a while, the correct replicas have failed.
         for peer in sorted(members, key=lambda peer: not self._nodes[peer.id].is_altered):
             node = self._nodes[peer.id]
             has_lost = self._has_altered and node.failure is not None
-            if self.programs[peer.id] is _OLD or node.is_altered or has_lost:
-                self.programs[peer.id] = _NEW
+            if self.versions[peer.id] is _OLD or node.is_altered or has_lost:
+                self.versions[peer.id] = _NEW
                 cluster.kill(peer.id)
                 cluster.start(peer.id)
-            self._wait(lambda peer=peer: self._nodes[peer.id].is_ready, f"the program of {peer.id}")  # type: ignore[misc]
+            self._wait(lambda peer=peer: self._nodes[peer.id].is_ready, f"the application on {peer.id}")  # type: ignore[misc]
         nodes = [self._nodes[peer.id] for peer in members]
-        # Only a majority with the right state proves that another one is wrong. A member may be gone for good.
+        # Detecting corruption takes a correct majority, and one member may be down permanently.
         if 2 * (len(members) - 1) > len(leader.running.raft.configuration.urls) and self._random.random() < 0.3:
             self.alter(self._random.choice(members))
             self._wait(lambda: not any(node.is_altered for node in nodes), "a comparison that finds the altered state")
@@ -459,10 +456,10 @@ class Programs:
         self._end_observer()
         nodes.append(self._observe(_NEW))
         self._wait(lambda: not self._unknown, "the outcome of all calls")
-        self._wait(lambda: not any(node.calls.under_way for node in nodes), "the end of all calls")
+        self._wait(lambda: not any(node.calls.in_flight for node in nodes), "the end of all calls")
         self._wait(lambda: all(node.is_ready for node in nodes), "the observer")
         self._wait(
-            # The locks of dead programs are removed after a day.
+            # Locks of dead processes are removed after a day.
             lambda: all((node.replica.next_expiry() or math.inf) > node.replica.time_us / 1e6 + 3600 for node in nodes),
             "the end of all leases and expiring keys",
         )
@@ -472,22 +469,20 @@ class Programs:
         if self._refused_at < self._upgraded_at:
             raise Violation(
                 "replicas",
-                f"an old program cannot go on after entry {self._refused_at}, although the members agreed "
-                f"on the new one only at {self._upgraded_at}",
+                f"version 1 fails at entry {self._refused_at}, although the members agreed "
+                f"on version 2 only at {self._upgraded_at}",
             )
 
     def _check_ledger(self, node: _Node) -> None:
-        """Check that everything acknowledged is there once."""
+        """Check that every acknowledged write was applied exactly once."""
         ledger: Any = node.replica.objects["Ledger"]
         if lost := self._written - ledger.notes.keys():
-            raise Violation(
-                "lost", f"{node.replica.id} does not have what calls {', '.join(sorted(lost))} have written"
-            )
+            raise Violation("lost", f"{node.replica.id} lost the writes of calls {', '.join(sorted(lost))}")
         if ledger.problems:
             raise Violation("objects", f"{node.replica.id}: {'; '.join(ledger.problems)}")
 
     def close(self) -> None:
-        """End all programs after the run."""
+        """Cancel all tasks at the end of the run."""
         for runner in self._runners:
             runner.close()
 

@@ -1,4 +1,4 @@
-"""A program with replicated objects. The simulator updates it to the one in `new_program.py`, peer by peer."""
+"""Version 1 of an application with replicated objects. The simulator does a rolling upgrade to `app_v2`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Note:
 
 
 class Ledger(Replicated):
-    """Remembers every call. ``problems`` must stay empty."""
+    """Records every call. ``problems`` must stay empty."""
 
     def __init__(self) -> None:
         self.notes: dict[str, Note] = {}

@@ -1,7 +1,6 @@
-"""The program in `old_program.py` after its update.
+"""Version 2 of the application in `app_v1`.
 
-It has a new object, a new command, a new parameter, a new field, a new enum member, and a command that behaves
-differently.
+It adds an object, a command, a parameter, a field and an enum member, and changes the behavior of one command.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ class Note:
 
 
 class Ledger(Replicated):
-    """Remembers every call. ``problems`` must stay empty."""
+    """Records every call. ``problems`` must stay empty."""
 
     version = 2
 

@@ -1,0 +1,140 @@
+"""The environment of a simulated peer: virtual time, message delivery and event hooks.
+
+Every action must be an event in the queue, and all randomness must derive from the seed. Otherwise, runs are not
+reproducible.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from typing import Generic, TypeVar
+
+from zmqraft.api import SnapshotBase
+from zmqraft.protocol import EntryBatch
+from zmqraft.server.config.settings import Limits
+from zmqraft.server.engine.peers.outbound import LinkAction
+
+_Peer = TypeVar("_Peer")
+
+#: A run with more events than this counts as a livelock.
+_EVENTS_MAX = 200_000
+
+
+class Violation(AssertionError):  # noqa: N818
+    """An invariant was violated.
+
+    Args:
+        name: Identifies the invariant, such as ``"election safety"``. Stable across runs, and kept as an attribute.
+        message: The details.
+    """
+
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(f"{name}: {message}")
+        self.name = name
+
+
+class Environment(Generic[_Peer]):
+    """An event queue in virtual time. Subclasses implement `send` and `reply`, and may override the hooks.
+
+    Attributes:
+        now: The virtual time, in seconds.
+        limits: The resource limits of all peers.
+        iterations: The number of loop iterations of all peers.
+        fast_iterations: How many of them took the fast path.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        self.now = 0.0
+        self.limits = limits
+        self.iterations = self.fast_iterations = 0
+        self._events: list[tuple[float, int, Callable[[], object]]] = []
+        self._sequence = itertools.count()
+
+    # --- virtual time -------------------------------------------------------------------------------------------------
+
+    def at(self, when: float, action: Callable[[], object]) -> None:
+        """Schedule ``action`` for the virtual time ``when``."""
+        heapq.heappush(self._events, (when, next(self._sequence), action))
+
+    def step(self) -> None:
+        """Run the next event.
+
+        Raises:
+            Violation: The event violates an invariant, or the run has exceeded its event limit.
+        """
+        when, number, action = heapq.heappop(self._events)
+        if number > _EVENTS_MAX:
+            raise Violation("spin", f"more than {_EVENTS_MAX} events by time {self.now}")
+        self.now = max(self.now, when)
+        action()
+
+    def run(self, seconds: float) -> None:
+        """Advance virtual time by ``seconds``, running all events that become due."""
+        end = self.now + seconds
+        while self._events and self._events[0][0] <= end:
+            self.step()
+        self.now = end
+
+    def run_until(self, condition: Callable[[], object], seconds: float = 60.0, what: str = "the condition") -> None:
+        """Run events until a condition holds.
+
+        Args:
+            condition: Evaluated after every event.
+            seconds: The timeout, in virtual seconds.
+            what: Describes the condition in the error message.
+
+        Raises:
+            Violation: The timeout expired, or an event violated an invariant.
+        """
+        end = self.now + seconds
+        while not condition():
+            if not self._events or self._events[0][0] > end:
+                raise Violation("liveness", f"timed out after {seconds} virtual seconds waiting for {what}")
+            self.step()
+
+    # --- message delivery ---------------------------------------------------------------------------------------------
+
+    def send(self, peer: _Peer, actions: Sequence[LinkAction]) -> None:
+        """Send requests to other peers, or reset the links to them."""
+        raise NotImplementedError
+
+    def reply(self, peer: _Peer, frames: Sequence[bytes]) -> None:
+        """Send a response from the peer's ROUTER socket."""
+        raise NotImplementedError
+
+    # --- hooks --------------------------------------------------------------------------------------------------------
+
+    def iteration_finished(self, peer: _Peer) -> None:
+        """Called after each step of the peer's thread, when its invariants must hold."""
+
+    def ended(self, peer: _Peer, failure: BaseException) -> None:
+        """Called after a fatal error or a power cut has stopped the peer."""
+
+    def link_closed(self, peer: _Peer, peer_id: str) -> None:
+        """Called after the peer has closed its DEALER socket to ``peer_id``."""
+
+    def role_changed(self, peer: _Peer) -> None:
+        """Called after the peer's role or term has changed."""
+
+    def proposed(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:
+        """Called when the peer receives local updates, or updates forwarded by a follower."""
+
+    def applied(self, peer: _Peer, batch: EntryBatch) -> None:
+        """Called after the state machine has applied a batch."""
+
+    def restored(self, peer: _Peer, index: int) -> None:
+        """Called after the state machine has restored the snapshot at ``index``."""
+
+    def preparing(self, peer: _Peer) -> None:
+        """Called before the peer creates or extends a log file."""
+
+    def log_appended(self, peer: _Peer, batch: EntryBatch) -> None:
+        """Called after a batch was appended to the log."""
+
+    def log_truncated(self, peer: _Peer, index: int) -> None:
+        """Called after the entries following ``index`` were removed from the log."""
+
+    def log_replaced(self, peer: _Peer, snapshot: SnapshotBase) -> None:
+        """Called before the log installs a snapshot from the leader."""
