@@ -1,7 +1,7 @@
 """The parts of the build that pyproject.toml cannot express: optional extension modules and a complete source archive.
 
 Either all extension modules are built or none. Without a C compiler, or with ZMQRAFT_NO_EXTENSIONS=1, the result is the
-pure Python build, with a note on standard error. ZMQRAFT_REQUIRE_EXTENSIONS=1 turns that into an error. ZMQRAFT_DEBUG=1
+pure-Python build, with a note on standard error. ZMQRAFT_REQUIRE_EXTENSIONS=1 turns that into an error. ZMQRAFT_DEBUG=1
 builds for debuggers, line tracing and sanitizers (add their flags to CFLAGS and LDFLAGS).
 """
 
@@ -17,7 +17,7 @@ from setuptools import Extension, find_packages, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.command.sdist import sdist
 
-#: If you add a module, add it to zmqraft/_accel.py, too.
+#: Keep in sync with zmqraft/_accel.py.
 MODULES = ["frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path"]
 SOURCES = "_speedups"
 #: The path of each .pxd file must match the name of its module. Otherwise Cython silently does not find it.
@@ -28,19 +28,18 @@ SDIST_PAGES = ["CHANGELOG.md", "CONTRIBUTING.md"]
 SDIST_EXCLUDED_SUFFIXES = {".c", ".so", ".pyd", ".pyc"}
 
 
-def switch(name: str) -> bool:
+def env_flag(name: str) -> bool:
     """Return whether an environment variable is set to something other than 0, like zmqraft/_accel.py."""
     return os.environ.get(name, "") not in ("", "0")
 
 
-DEBUG = switch("ZMQRAFT_DEBUG")
-REQUIRED = switch("ZMQRAFT_REQUIRE_EXTENSIONS")
-PURE = switch("ZMQRAFT_NO_EXTENSIONS")
+DEBUG = env_flag("ZMQRAFT_DEBUG")
+REQUIRED = env_flag("ZMQRAFT_REQUIRE_EXTENSIONS")
+PURE = env_flag("ZMQRAFT_NO_EXTENSIONS")
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
-#: For wheels. Python's limited API is the same in all later versions, so one wheel works with all of them. Calls from
-#: Python take up to twice as long. Those of a busy peer are rare, since it handles whole batches. Free-threaded Python
-#: does not have this API.
-LIMITED_API = switch("ZMQRAFT_LIMITED_API") and not FREE_THREADED
+#: For wheels: with the limited API, one wheel works on all later Python versions. Calls from Python take up to twice as
+#: long, but a busy peer makes few, since it handles whole batches. Free-threaded Python lacks this API.
+LIMITED_API = env_flag("ZMQRAFT_LIMITED_API") and not FREE_THREADED
 LIMITED_API_MACROS = [
     ("Py_LIMITED_API", "0x030b0000"),
     # These are faster, but not in the limited API.
@@ -49,7 +48,7 @@ LIMITED_API_MACROS = [
 ]
 
 
-def say(text: str) -> None:
+def warn(text: str) -> None:
     print(f"zmqraft: {text}", file=sys.stderr)
 
 
@@ -59,19 +58,19 @@ class OptionalBuildExt(build_ext):
     def run(self) -> None:
         in_place = self.inplace
         try:
-            # Not at the top, because `cythonize` replaces the sources, and the source archive needs the .pyx files.
+            # Deferred, because `cythonize` replaces the sources, and the source archive needs the .pyx files.
             self._cythonize()
             super().run()
-            # Python prefers modules that were built for its version only to those for the limited API.
+            # Python would prefer stale version-specific modules to new limited-API ones.
             self._remove_modules(in_place, except_new=True)
-        # A compiler that is missing, broken or half installed can fail in many ways, each with another exception.
+        # A missing or broken compiler can raise many different exceptions.
         except Exception as error:
             if REQUIRED:
                 raise
             self._remove_modules(in_place)
             self.extensions = []
-            say(f"the extension modules could not be built: {type(error).__name__}: {error}")
-            say("making the pure Python build: everything works, but slower")
+            warn(f"the extension modules could not be built: {type(error).__name__}: {error}")
+            warn("falling back to the pure-Python build, which is slower")
 
     def build_extensions(self) -> None:
         if self.compiler.compiler_type == "unix":
@@ -96,7 +95,7 @@ class OptionalBuildExt(build_ext):
             extension.sources = result.sources
 
     def _remove_modules(self, in_place: bool, *, except_new: bool = False) -> None:
-        """Remove the modules of this and earlier builds, so that no mixture is left."""
+        """Remove the modules of this and earlier builds, so that builds are never mixed."""
         for self.inplace in {False, in_place}:
             for extension in self.extensions:
                 new = Path(self.get_ext_fullpath(extension.name))
@@ -127,7 +126,7 @@ def extensions() -> list[Extension]:
     if PURE and REQUIRED:
         raise SystemExit("zmqraft: ZMQRAFT_NO_EXTENSIONS and ZMQRAFT_REQUIRE_EXTENSIONS are both set: unset one")
     if PURE:
-        say("making the pure Python build, as ZMQRAFT_NO_EXTENSIONS asks")
+        warn("ZMQRAFT_NO_EXTENSIONS is set: making the pure-Python build")
         return []
     macros = [("CYTHON_TRACE", "1"), ("CYTHON_TRACE_NOGIL", "1")] if DEBUG else []
     return [

@@ -1,4 +1,4 @@
-"""The compiled twins of zmqraft's hot modules, installed as ``zmqraft._speedups`` (docs/design.md, "Compiled modules").
+"""The compiled modules, installed as ``zmqraft._speedups`` (docs/design.md, "Compiled modules").
 
-Do not import them from here. `zmqraft._accel` chooses between them and their pure twins.
+Do not import them directly. `zmqraft._accel` selects between them and their pure-Python fallbacks.
 """

@@ -1,8 +1,8 @@
 # cython: language_level=3
-"""Encodes and decodes frames and whole messages (docs/protocol.md, "Frames"). The compiled twin of protocol/_frames.py.
+"""Frame and message codecs (docs/protocol.md, "Frames"). The compiled counterpart of protocol/_frames.py.
 
-Whatever the input, ``encode_*`` raises only LocalProtocolError, and ``decode_*`` and ``check_*`` raise only
-RemoteProtocolError. Import either twin through `zmqraft.protocol.frames`.
+For any input, ``encode_*`` raises only LocalProtocolError, and ``decode_*`` and ``check_*`` raise only
+RemoteProtocolError. Import them from `zmqraft.protocol.frames`.
 """
 
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
@@ -45,7 +45,7 @@ cdef inline bint is_integer(object value):
 
 
 cdef int64_t to_integer(object value):
-    """Return an int as it is, or -1 if it is not from 0 to INTEGER_MAX."""
+    """Return the value, or -1 if it is outside 0 to INTEGER_MAX."""
     cdef int overflow
     cdef int64_t number = PyLong_AsLongLongAndOverflow(value, &overflow)
     return number if not overflow and 0 <= number <= <int64_t> INTEGER_MAX else -1
@@ -79,7 +79,7 @@ cdef void store_uint(uint8_t *target, uint64_t value, Py_ssize_t size) noexcept 
 
 
 cpdef bytes encode_bytes(value):
-    """Return the bytes as they are."""
+    """Return the bytes unchanged."""
     if type(value) is bytes:
         return <bytes> value
     if not is_frame(value):
@@ -88,7 +88,7 @@ cpdef bytes encode_bytes(value):
 
 
 cpdef bytes decode_bytes(frame):
-    """Return the bytes as they are."""
+    """Return the bytes unchanged."""
     return to_bytes(frame)
 
 
@@ -112,7 +112,17 @@ cpdef str decode_string(frame):
 
 
 cpdef bytes encode_uint(value):
-    """Encode an integer from 0 to INTEGER_MAX in as few bytes as possible, least significant byte first."""
+    """Encode an unsigned integer in as few bytes as possible, little-endian.
+
+    Args:
+        value: An integer from 0 to ``2**53 - 1``.
+
+    Returns:
+        A frame of 1 to 7 bytes.
+
+    Raises:
+        LocalProtocolError: The value is not an int, or is out of range.
+    """
     cdef int64_t number
     cdef uint8_t buffer[UINT_SIZE_MAX]
     cdef Py_ssize_t size = 0
@@ -130,7 +140,17 @@ cpdef bytes encode_uint(value):
 
 
 cpdef decode_uint(frame):
-    """Decode an integer of 1 to 8 bytes, least significant byte first. Trailing zero bytes are accepted."""
+    """Decode a little-endian unsigned integer.
+
+    Args:
+        frame: 1 to 8 bytes. Trailing zero bytes are accepted.
+
+    Returns:
+        An integer from 0 to ``2**53 - 1``.
+
+    Raises:
+        RemoteProtocolError: The size or the value is out of range.
+    """
     cdef bytes data = to_bytes(frame)
     cdef Py_ssize_t size = PyBytes_GET_SIZE(data)
     cdef uint64_t value
@@ -163,15 +183,25 @@ cpdef bytes encode_bool(value):
 
 
 cpdef decode_bool(frame):
-    """Return whether there is a first byte other than 0."""
+    """Return whether the first byte exists and is nonzero."""
     cdef bytes data = to_bytes(frame)
     return PyBytes_GET_SIZE(data) > 0 and PyBytes_AS_STRING(data)[0] != 0
 
 
 cpdef bytes encode_json(value):
-    """Encode a JSON value as MessagePack, with integers from 2**31 on as float64. See `zmqraft._msgpack`."""
+    """Encode a JSON value as MessagePack. As in zmq-raft, integers beyond 32 bits become float64.
+
+    Args:
+        value: None, a bool, number or str, or a list or str-keyed dict of these.
+
+    Returns:
+        The frame.
+
+    Raises:
+        LocalProtocolError: JSON cannot represent the value, or it exceeds a size or nesting limit.
+    """
     cdef int64_t number
-    # A shortcut for the content of nearly every json frame.
+    # Fast path for the most common json values.
     if value is None:
         return _NIL
     if type(value) is int:
@@ -186,11 +216,21 @@ cpdef bytes encode_json(value):
 
 
 cpdef decode_json(frame):
-    """Decode a JSON value from MessagePack. Integral numbers always become int."""
+    """Decode a JSON value from MessagePack.
+
+    Args:
+        frame: Exactly one MessagePack value.
+
+    Returns:
+        The value. Integral floats are converted to int.
+
+    Raises:
+        RemoteProtocolError: The frame is malformed, is not a JSON value, or exceeds a size or nesting limit.
+    """
     cdef bytes data = to_bytes(frame)
     cdef const uint8_t *packed = <const uint8_t *> PyBytes_AS_STRING(data)
     cdef Py_ssize_t size = PyBytes_GET_SIZE(data)
-    # A shortcut for the content of nearly every json frame, which is mostly an index.
+    # Fast path for the most common json values, mostly indexes.
     if size == 1:
         if packed[0] < 0x80:
             return packed[0]
@@ -224,7 +264,20 @@ cpdef bytes decode_request_id(frame):
 
 
 cpdef bytes encode_entry(request_id, entry_type, term, data):
-    """Encode a log entry: request id (12 bytes), type (1 byte), term (7 bytes, least significant first) and data."""
+    """Encode a log entry in its wire and file format.
+
+    Args:
+        request_id: 12 bytes.
+        entry_type: An `EntryType`, stored in 1 byte.
+        term: The term, stored in 7 bytes, little-endian.
+        data: The payload, which must not be empty.
+
+    Returns:
+        The four fields, concatenated in this order.
+
+    Raises:
+        LocalProtocolError: An argument is invalid.
+    """
     cdef bytes id_bytes, data_bytes, entry
     cdef int64_t type_number, term_number
     cdef uint8_t *target
@@ -350,11 +403,11 @@ cdef object decode_kind(int kind, object frame):
 
 
 cdef class MessageCodec:
-    """Converts between the frames of a message, starting with the type, and a tuple of values.
+    """Converts between the frames of a message and a tuple of values. `FramesProtocol` builds it from a schema.
 
-    ``kinds`` has one letter for each field in ``fields``. Fields from position ``required`` on may be missing. With
-    ``repeated``, the last field stands for any number of frames. If ``first`` is given, the first field must have that
-    value, and must be required and of type bytes. `FramesProtocol` creates this from its schema.
+    ``kinds`` has one letter per field. Fields from position ``required`` on are optional. With ``repeated``, the last
+    field matches any number of frames. If ``first`` is given, the first field must be required, of type bytes, and
+    equal to it.
     """
 
     def __init__(self, str name not None, fields, str kinds not None, Py_ssize_t required, bint repeated, bytes first):
@@ -374,7 +427,7 @@ cdef class MessageCodec:
         self.first = first
 
     def encode(self, values):
-        """Return the frames. Raises LocalProtocolError if the values do not fit the message."""
+        """Return the frames. Raises LocalProtocolError if the values do not match the schema."""
         cdef Py_ssize_t count, position = 0
         cdef object last = ()
         cdef list frames
@@ -407,7 +460,7 @@ cdef class MessageCodec:
         return frames
 
     def decode(self, frames):
-        """Return the values. Raises RemoteProtocolError if the frames do not fit the message."""
+        """Return the values. Raises RemoteProtocolError if the frames do not match the schema."""
         cdef Py_ssize_t total, single, present, position = 0
         cdef list values = [], last = []
         if not isinstance(frames, (list, tuple)):
@@ -435,7 +488,7 @@ cdef class MessageCodec:
         return tuple(values)
 
     cdef Py_ssize_t present(self, values) except -1:
-        """Return the number of values, without those at the end that stand for missing frames."""
+        """Return the number of values, ignoring trailing ones that represent missing frames."""
         cdef Py_ssize_t count = len(values)
         while count > self.required:
             value = values[count - 1]

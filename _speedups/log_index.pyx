@@ -1,8 +1,8 @@
 # cython: language_level=3
-"""Batches of log entries, each in one contiguous buffer. The compiled twin of protocol/_log_index.py.
+"""Contiguous batches of log entries. The compiled counterpart of protocol/_log_index.py.
 
-An `EntryBatch` is immutable, and its entries were validated when it was created, so other code can trust them. Import
-either twin through `zmqraft.protocol.log_index`.
+An `EntryBatch` is immutable and validated on creation, so other code can trust its entries. Import it from
+`zmqraft.protocol.log_index`.
 """
 
 from array import array
@@ -21,11 +21,11 @@ from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 
 cdef enum:
     _REQUEST_ID_SIZE = 12
-    # The initial capacity of a builder. It is small, because an idle peer adds no more than one entry in a turn.
+    # The initial capacity of a builder. It is small, because an idle peer adds at most one entry per iteration.
     _BUILDER_DATA_SIZE = 4096
     _BUILDER_OFFSETS = 32
 
-# An empty batch may come after the last entry of the longest possible log.
+# An empty batch may follow the last entry of the longest possible log.
 cdef object _index_max = _constants.INTEGER_MAX + 1
 cdef uint64_t INTEGER_MAX = _constants.INTEGER_MAX
 cdef int64_t OFFSET_MAX = 0xFFFFFFFF
@@ -41,7 +41,7 @@ cdef object entry_from(bytes frame, index):
     if _log_entry is None:
         from zmqraft.protocol.log_entry import LogEntry
 
-        # Threads may do this at the same time, so it must always be the same object.
+        # Threads may race here, which is harmless because they all store the same object.
         _log_entry = LogEntry
     return _log_entry._from_checked(frame, index)
 
@@ -53,7 +53,7 @@ cdef long long to_entry_index(index) except -1:
 
 
 cdef int64_t clipped(number) except? -1:
-    """Cut an int to the range from -2**62 to 2**62, which no size or index comes near."""
+    """Clamp an int to the range -2**62 to 2**62, which is far beyond any size or index."""
     if -_far <= number <= _far:
         return number
     return FAR if number > 0 else -FAR
@@ -120,7 +120,7 @@ cdef class _Memory:
         return 0
 
     cdef int hold(self, data) except -1:
-        """Keep the data of an object, or a copy if the data could change."""
+        """Reference an object's buffer, or copy it if it is mutable."""
         if type(data) is not bytes:
             try:
                 view = memoryview(data)
@@ -150,14 +150,21 @@ cdef EntryBatch new_batch(
 
 @cython.final
 cdef class EntryBatch:
-    """Consecutive log entries in one contiguous buffer.
+    """An immutable sequence of consecutive log entries in one contiguous buffer.
 
-    ``first_index`` is the index of the first entry. ``data`` has the bytes of all entries, as in an index file.
-    ``ends`` has the offset in ``data`` at which each entry ends.
+    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
+    invalid one raises `IndexError`.
 
-    A batch is immutable, and copies data that could change. The constructor checks only that each entry is longer than
-    its header and lies within ``data`` (LocalProtocolError). For bytes from outside, use `from_frames`, `from_buffer`
-    or `from_table`, which validate the entries.
+    The constructor checks only entry sizes. For external input, use `from_frames`, `from_buffer` or `from_table`, which
+    also validate the headers.
+
+    Args:
+        first_index: The log index of the first entry.
+        data: The concatenated entries, as in an index file. A mutable buffer is copied.
+        ends: The end offset of each entry in ``data``.
+
+    Raises:
+        LocalProtocolError: An entry has no payload, or ``ends`` does not match ``data``.
     """
 
     def __cinit__(self):
@@ -196,12 +203,12 @@ cdef class EntryBatch:
 
     @classmethod
     def empty(cls, first_index):
-        """Return a batch without entries. The next entry would have this index."""
+        """Return an empty batch whose next entry would have ``first_index``."""
         return new_batch(to_entry_index(first_index), <const unsigned char *> &_zero_offset, &_zero_offset, 0, None)
 
     @classmethod
     def from_frames(cls, first_index, frames):
-        """Return a batch with the frames of a message. Raises RemoteProtocolError if one is not a log entry."""
+        """Create a batch from one frame per entry. Raises `RemoteProtocolError` if an entry is malformed."""
         cdef long long first = to_entry_index(first_index)
         cdef list parts = list(frames)
         for frame in parts:
@@ -213,7 +220,7 @@ cdef class EntryBatch:
 
     @classmethod
     def from_checked_frames(cls, first_index, frames):
-        """Return a batch with frames that are known to be log entries, because a FramesProtocol has decoded them."""
+        """Create a batch from entry frames that a `FramesProtocol` has already validated."""
         cdef long long first = to_entry_index(first_index)
         cdef list parts = list(frames)
         for position, frame in enumerate(parts):
@@ -225,17 +232,28 @@ cdef class EntryBatch:
 
     @classmethod
     def from_buffer(cls, first_index, data, ends):
-        """Return a batch with bytes from a file. Raises RemoteProtocolError if an entry is malformed."""
+        """Create a batch like the constructor, but raise `RemoteProtocolError` if an entry is malformed."""
         to_entry_index(first_index)
         check_entries(data, ends)
         return cls(first_index, data, ends)
 
     @classmethod
     def from_table(cls, first_index, data, table, low, high):
-        """Return a batch with bytes from an index file. ``table`` has the end offsets, as an array of type "I".
+        """Create a batch from part of an index file.
 
-        The entries are those at the positions from ``low`` up to, but not including, ``high``. Raises
-        RemoteProtocolError if one is malformed, or if the size of ``data`` does not match.
+        Args:
+            first_index: The log index of the first entry.
+            data: The bytes of exactly the selected entries.
+            table: The end offsets of the file's entries, as an array of type "I".
+            low: The table position of the first entry.
+            high: The table position after the last entry.
+
+        Returns:
+            The validated batch.
+
+        Raises:
+            RemoteProtocolError: An entry is malformed, or the size of ``data`` does not match.
+            LocalProtocolError: The positions are outside the table.
         """
         cdef long long first = to_entry_index(first_index)
         cdef EntryBatch batch
@@ -248,13 +266,13 @@ cdef class EntryBatch:
             batch = batch_by_table(first, data, table, low, high)
             if batch is not None:
                 return batch
-        # Something is wrong. The slow way raises the right exception.
+        # Invalid input. The slow path raises the precise exception.
         base = table[low - 1] if low else 0
         return cls.from_buffer(first_index, data, [end - base for end in table[low:high]])
 
     @classmethod
     def from_entries(cls, entries):
-        """Return a batch with these entries. There must be at least one, and their indexes must be consecutive."""
+        """Create a batch from one or more entries with consecutive indexes."""
         if not entries:
             raise LocalProtocolError("a batch of no entries has no first index; use EntryBatch.empty")
         first = entries[0].index
@@ -265,7 +283,7 @@ cdef class EntryBatch:
 
     @classmethod
     def join(cls, batches):
-        """Join consecutive batches into one. There must be at least one."""
+        """Concatenate one or more consecutive batches."""
         cdef _Memory memory
         cdef EntryBatch batch
         cdef Py_ssize_t count = 0, size = 0, position
@@ -304,7 +322,7 @@ cdef class EntryBatch:
 
     @property
     def ends(self):
-        """The end offset of each entry in `data`, as a new tuple each time. For one or two offsets, use `end`."""
+        """The end offset of each entry in `data`. This builds a tuple, so use `end` for single offsets."""
         cdef Py_ssize_t position
         return tuple([self.offsets[position] - self.offsets[0] for position in range(1, self.count + 1)])
 
@@ -326,16 +344,16 @@ cdef class EntryBatch:
         return self.offsets[position_in(self, position) + 1] - self.offsets[0]
 
     def frame(self, position):
-        """Return the bytes of the entry at a position. Positions start at 0."""
+        """Return the encoded entry at a position."""
         return frame_at(self, position_in(self, position))
 
     def frames(self):
-        """Return the bytes of each entry, for the last frames of an AppendEntries or a RequestEntries reply."""
+        """Return one frame per entry, as in an AppendEntries request or a RequestEntries response."""
         cdef Py_ssize_t position
         return [frame_at(self, position) for position in range(self.count)]
 
     def entry(self, position):
-        """Return the entry at a position. Positions start at 0."""
+        """Return the entry at a position."""
         cdef Py_ssize_t at = position_in(self, position)
         return entry_from(frame_at(self, at), self.first_index + at)
 
@@ -371,7 +389,7 @@ cdef class EntryBatch:
         cdef Py_ssize_t position
         cdef uint64_t term, last = 0
         cdef const unsigned char *entry
-        # Threads share batches. In free-threaded Python, one could replace and free what another one is about to read.
+        # Threads share batches. In free-threaded Python, one could otherwise free the result while another reads it.
         with cython.critical_section(self):
             scanned = self.scanned
         if scanned is not None:
@@ -391,7 +409,7 @@ cdef class EntryBatch:
         return scanned
 
     def term_runs(self):
-        """Return ``(index, term)`` for the first entry and for each entry whose term differs from the one before."""
+        """Return ``(index, term)`` for the first entry of each run of equal terms."""
         return list(self.scan()[0])
 
     def config_positions(self):
@@ -408,16 +426,13 @@ cdef class EntryBatch:
         )
 
     def with_first_index(self, first_index):
-        """Return the same entries with other indexes. The bytes are shared."""
+        """Return the same entries renumbered from ``first_index``, without copying."""
         cdef EntryBatch batch = self.part(0, self.count)
         batch.first_index = to_entry_index(first_index)
         return batch
 
     def slice(self, first, last):
-        """Return the entries from index ``first`` to index ``last``, as far as they are in the batch.
-
-        The bytes are shared. An empty range gives an empty batch.
-        """
+        """Return the entries with indexes ``first`` to ``last`` inclusive, clamped to the batch, without copying."""
         cdef int64_t low, high
         first, last = PyNumber_Index(first), PyNumber_Index(last)
         low = max(clipped(first) - self.first_index, 0)
@@ -439,14 +454,14 @@ cdef class EntryBatch:
         return low - first
 
     def count_within(self, size_max, first=0):
-        """Return how many entries from position ``first`` on fit into ``size_max`` bytes together. It may be 0."""
+        """Return how many entries from position ``first`` on fit in ``size_max`` bytes, possibly 0."""
         size_max, first = PyNumber_Index(size_max), PyNumber_Index(first)
         if not 0 <= first <= self.count:
             raise IndexError(f"position {shown(first)} is not in a batch of {self.count} entries")
         return self.count_that_fit(first, clipped(size_max))
 
     def prefix_of_size(self, size_max):
-        """Return as many of the first entries as fit into ``size_max`` bytes, but at least one if there is any."""
+        """Return the longest prefix that fits in ``size_max`` bytes, but at least one entry if there is any."""
         cdef Py_ssize_t count = max(self.count_that_fit(0, clipped(PyNumber_Index(size_max))), 1)
         return self if count >= self.count else self.part(0, count)
 
@@ -543,7 +558,7 @@ cdef EntryBatch batch_by_table(long long first_index, data, table, Py_ssize_t lo
 
 @cython.final
 cdef class BatchBuilder:
-    """Collects entries for a batch, one by one. Their terms must not go back."""
+    """Builds an `EntryBatch` entry by entry. Terms must not decrease."""
 
     def __dealloc__(self):
         free(self.data)
@@ -642,7 +657,7 @@ cdef class BatchBuilder:
         if count == 0:
             return EntryBatch.empty(first_index)
         memory = _Memory.__new__(_Memory)
-        # Give back unused memory. If that fails, keep the memory as it is.
+        # Release unused memory. If that fails, keep the larger block.
         shrunk = realloc(self.data, self.used())
         memory.data = <unsigned char *> shrunk if shrunk != NULL else self.data
         shrunk = realloc(self.offsets, (count + 1) * sizeof(uint64_t))
@@ -659,9 +674,10 @@ cdef class BatchBuilder:
 
 
 def table_bytes(batch, base):
-    """Return the part of an index file's table for a batch whose entries begin ``base`` bytes after the file's first.
+    """Return a batch's part of the offset table of an index file, for entries that start at data offset ``base``.
 
-    Raises LocalProtocolError if an entry ends at 4 GiB or more.
+    Raises:
+        LocalProtocolError: An entry would end at or beyond 4 GiB.
     """
     cdef EntryBatch entries
     cdef bytes table

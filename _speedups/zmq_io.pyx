@@ -1,11 +1,10 @@
 # cython: language_level=3
-"""Sends and receives whole multipart messages, without waiting. The compiled twin of protocol/_zmq_io.py.
+"""Non-blocking multipart send and receive. The compiled counterpart of protocol/_zmq_io.py.
 
-This module calls the functions of the libzmq that pyzmq has loaded. The wheel of pyzmq contains neither a header nor a
-library to link with, so the functions are looked up at import. Never link another libzmq: it could not use the sockets
-of the first one.
+This module calls the libzmq that pyzmq has loaded. The pyzmq wheel has neither a header nor a library to link against,
+so the functions are looked up at import. Never link another libzmq: it could not use pyzmq's sockets.
 
-Import either twin through `zmqraft.protocol.zmq_io`.
+Import the functions from `zmqraft.protocol.zmq_io`.
 """
 
 import ctypes
@@ -137,7 +136,7 @@ cdef bytes _take(zmqraft_msg_t *message):
 
 
 def receive_messages(socket, count_max):
-    """Return the messages that have arrived, at most ``count_max`` of them."""
+    """Return up to ``count_max`` queued messages."""
     cdef void *handle = handle_of(socket)
     cdef zmqraft_msg_t message
     cdef bint more
@@ -156,10 +155,11 @@ def receive_messages(socket, count_max):
 
 
 def receive_with_entries(socket, head_count, count_max):
-    """Like `receive_messages`, but return the frames after the first ``head_count`` as a batch with first index 0.
+    """Like `receive_messages`, but collect the frames after the first ``head_count`` in a batch with first index 0.
 
-    Each message is a pair of frames and batch. If there are no such frames, if one is not a log entry, or if their
-    terms go back, then the batch is None, and the first part has all frames.
+    Returns:
+        A ``(frames, batch)`` pair per message. If there are no further frames, one is not a log entry, or their terms
+        decrease, the batch is None and ``frames`` is the whole message.
     """
     cdef void *handle = handle_of(socket)
     cdef zmqraft_msg_t message
@@ -192,9 +192,13 @@ cdef tuple _with_entries(void *handle, zmqraft_msg_t *message, Py_ssize_t head):
 
 
 def send_message(socket, frames, EntryBatch entries=None, *, bint more=False):
-    """Send ``frames``, followed by one frame for each of ``entries``. Return False if there is no room for the message.
+    """Send ``frames``, followed by one frame per entry. With ``more``, the caller must send the remaining frames.
 
-    With ``more``, the message does not end there, and the caller must send the rest.
+    Returns:
+        False if the send would block, otherwise True.
+
+    Raises:
+        ValueError: ``frames`` is empty.
     """
     cdef void *handle = handle_of(socket)
     # Convert all frames first. If a later one raised an exception, the message would be half sent.

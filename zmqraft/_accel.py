@@ -1,14 +1,14 @@
-"""Chooses between the compiled modules and their pure twins (docs/design.md, "Compiled modules").
+"""Selects the compiled modules or their pure-Python fallbacks (docs/design.md, "Compiled modules").
 
-A process uses all compiled modules or none, never a mixture. So a module that has a twin imports it like this::
+A process uses either all compiled modules or none. A module with a compiled counterpart is imported like this::
 
     if TYPE_CHECKING or not EXTENSIONS:
         from zmqraft.protocol._frames import encode_uint
     else:
         from zmqraft._speedups.frames import encode_uint
 
-``ZMQRAFT_NO_EXTENSIONS=1`` selects the pure modules. With ``ZMQRAFT_REQUIRE_EXTENSIONS=1``, a missing compiled module
-is an ImportError. Both are read once, at import.
+``ZMQRAFT_NO_EXTENSIONS=1`` selects the fallbacks. With ``ZMQRAFT_REQUIRE_EXTENSIONS=1``, a missing compiled module
+raises ImportError. Both are read once, at import.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Final
 
 _PACKAGE: Final = "zmqraft._speedups"
-#: All compiled modules. If you add one, add it to setup.py, too.
+#: Keep in sync with setup.py.
 _MODULES: Final = ("frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path")
 
 
-def _switch(name: str) -> bool:
+def _env_flag(name: str) -> bool:
     """Return whether an environment variable is set to something other than 0."""
     return os.environ.get(name, "") not in ("", "0")
 
@@ -45,10 +45,10 @@ def _find_in_checkout() -> None:
 
 def _choose() -> tuple[bool, str]:
     """Return whether to use the compiled modules and, if not, the reason."""
-    required = _switch("ZMQRAFT_REQUIRE_EXTENSIONS")
-    if REFUSED and required:
+    required = _env_flag("ZMQRAFT_REQUIRE_EXTENSIONS")
+    if EXTENSIONS_DISABLED and required:
         raise ImportError("ZMQRAFT_NO_EXTENSIONS and ZMQRAFT_REQUIRE_EXTENSIONS are both set: unset one of them")
-    if REFUSED:
+    if EXTENSIONS_DISABLED:
         return False, "ZMQRAFT_NO_EXTENSIONS is set"
     try:
         _find_in_checkout()
@@ -63,10 +63,7 @@ def _choose() -> tuple[bool, str]:
     return True, ""
 
 
-#: Whether the user asked for pure Python.
-REFUSED: Final = _switch("ZMQRAFT_NO_EXTENSIONS")
-_choice = _choose()
-#: Whether the compiled modules are in use.
-EXTENSIONS: Final = _choice[0]
-#: Why the compiled modules are not in use; empty if they are.
-PURE_REASON: Final = _choice[1]
+#: Whether the compiled modules were explicitly disabled.
+EXTENSIONS_DISABLED: Final = _env_flag("ZMQRAFT_NO_EXTENSIONS")
+#: Whether the compiled modules are in use, and the reason if they are not.
+EXTENSIONS, PURE_REASON = _choose()

@@ -1,11 +1,10 @@
 """MessagePack with limits, for json frames, META segments and state files.
 
-`pack` and `unpack` handle the values that JSON has, in the way of zmq-raft for Node.js. JavaScript has one type of
-number, so integral numbers become int here, and integers from 2**31 on are written as float64.
+`pack` and `unpack` handle JSON values the way zmq-raft does. JavaScript has a single number type, so integral numbers
+decode to int, and integers from 2**31 on are encoded as float64.
 
-`decode` reads any value from an untrusted sender. All peers must agree on whether a log entry is valid. So `decode`
-does not recurse, and it does not use the msgpack library, whose limits differ between versions and between its C and
-Python builds.
+`decode` parses untrusted input. All peers must agree on whether a log entry is valid, so it neither recurses nor uses
+the msgpack library, whose limits differ between versions and between its C and Python builds.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 
 #: The maximum size of a JSON value, in bytes. A configuration of thousands of peers is far smaller.
 SIZE_MAX: Final = 1024 * 1024
-#: The maximum number of values in a message, including those in lists and maps. It limits the time and memory that a
-#: hostile sender can cost.
+#: The maximum number of values in a message, including nested ones. It bounds the CPU time and memory that a malicious
+#: sender can consume.
 VALUES_MAX: Final = 65_536
 #: The maximum depth of nested lists and maps. The protocol's own messages have at most 3 levels.
 DEPTH_MAX: Final = 16
@@ -42,8 +41,8 @@ def _read_by(kind: int, *formats: str) -> Iterator[tuple[int, Any, Any, int]]:
         yield kind, None, reader.unpack_from, reader.size
 
 
-#: For each first byte of a value: its kind, then the constant, or the length in bytes or values. If a number or length
-#: follows in the data, there are instead the function that reads it and its size.
+#: By first byte: (kind, constant or length, reader, size). If a number or length follows in the data, ``reader``
+#: unpacks it from the next ``size`` bytes.
 _TYPES: Final[list[tuple[int, Any, Any, int]]] = [
     *((_CONSTANT, value, None, 0) for value in range(128)),
     *((_MAP, length, None, 0) for length in range(16)),
@@ -65,9 +64,13 @@ _TYPES: Final[list[tuple[int, Any, Any, int]]] = [
 
 
 def decode(data: bytes) -> Any:
-    """Decode the single value in ``data``: None, a bool, number, str or bytes, or a list or dict of these.
+    """Decode exactly one value.
 
-    Raises RemoteProtocolError for anything else, including extension types, and beyond `DEPTH_MAX` and `VALUES_MAX`.
+    Returns:
+        None, a bool, number, str or bytes, or a list or dict of these.
+
+    Raises:
+        RemoteProtocolError: The data is malformed, has an extension type, or exceeds `DEPTH_MAX` or `VALUES_MAX`.
     """
     try:
         value, end = _decode_first(data)
@@ -85,8 +88,8 @@ def decode(data: bytes) -> Any:
 def _decode_first(data: bytes) -> tuple[Any, int]:
     """Return the first value in ``data`` and the position after it."""
     position, count_so_far = 0, 1
-    # The list or map being read: its items (for a map, keys and values in turn), the number of items that it will have,
-    # and whether it is a map. The lists and maps around it are on the stack. The outermost list receives the result.
+    # The current container: its items (alternating keys and values for a map), its expected length, and whether it is a
+    # map. Enclosing containers are on the stack, and the outermost list receives the result.
     items: list[Any] = []
     length_wanted, is_map = 1, False
     stack: list[tuple[list[Any], int, bool]] = []
@@ -124,7 +127,7 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
 
 
 def pack(value: object) -> bytes:
-    """Encode a value. Raises LocalProtocolError if JSON has no such value or if it exceeds the limits."""
+    """Encode a value. Raises LocalProtocolError if JSON cannot represent it, or if it exceeds the limits."""
     plain = _to_node(value, DEPTH_MAX, count(1))
     try:
         data: bytes = msgpack.packb(plain)
@@ -136,7 +139,7 @@ def pack(value: object) -> bytes:
 
 
 def unpack(data: bytes) -> object:
-    """Decode a value. Raises RemoteProtocolError if JSON has no such value or if it exceeds the limits."""
+    """Decode a value. Raises RemoteProtocolError if JSON cannot represent it, or if it exceeds the limits."""
     if len(data) > SIZE_MAX:
         raise RemoteProtocolError(f"a JSON value can have at most {SIZE_MAX} bytes, not {len(data)}")
     return _from_node(decode(data))

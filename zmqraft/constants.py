@@ -1,4 +1,4 @@
-"""Constants of the protocol and the files, and the defaults of the settings."""
+"""Wire and file format constants, and default settings."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Final
 
 #: The largest integer on the wire and on disk. JavaScript represents all integers up to here exactly.
 INTEGER_MAX: Final = 2**53 - 1
-#: A request raises a peer's term by at most this much, because anybody who knows the secret may have sent it. Using up
-#: all terms takes 2**43 requests.
+#: The maximum term increase from one request, because anyone with the secret can send requests. Exhausting the terms
+#: then takes 2**43 requests.
 TERM_STEP_MAX: Final = 2**10
-#: The highest term that a peer accepts from a reply. That leaves 2**40 elections.
+#: The highest term that a peer accepts from a response. That leaves 2**40 elections.
 TERM_JUMP_MAX: Final = 2**53 - 2**40
 
 REQUEST_ID_SIZE: Final = 12
-#: The request id, the type byte and seven bytes for the term come before an entry's data.
+#: An entry header consists of the request id, the type (1 byte) and the term (7 bytes).
 ENTRY_HEADER_SIZE: Final = 20
-#: The request id of entries that no client requested.
+#: The request id of internal entries.
 REQUEST_ID_NONE: Final = bytes(REQUEST_ID_SIZE)
 #: The data of a CHECKPOINT entry: MessagePack nil.
 CHECKPOINT_DATA: Final = b"\xc0"
@@ -34,7 +34,7 @@ class Absent(enum.Enum):
         return "ABSENT"
 
 
-#: Stands for an optional json frame that is missing, since None stands for null. It is false.
+#: A falsy sentinel for a missing optional json frame, since None means null.
 ABSENT: Final = Absent.ABSENT
 
 # Message types: the frame after the message id.
@@ -49,48 +49,49 @@ REQUEST_LOG_INFO: Final = b"%"
 REQUEST_BROADCAST_URL: Final = b"*"
 REQUEST_WEB_MONITOR_URL: Final = b"W"
 
-#: Our own message: asks which peer this is, and what it can do beyond zmq-raft. A peer of zmq-raft passes it to its
-#: state machine and does not answer. One-byte types are reserved for zmq-raft, so ours are longer.
+#: Extension: feature negotiation. A zmq-raft peer passes it to its state machine and does not respond. One-byte types
+#: are reserved for zmq-raft, so extension types are longer. `Protocols` has their schemas.
 CAPABILITIES: Final = b"zmqraft"
-#: Our own message, to peers that have answered CAPABILITIES: AppendEntries with all entries in two frames.
+#: Extension, after CAPABILITIES: AppendEntries with all entries in two frames.
 PACKED_APPEND: Final = b"zmqraft.append"
-#: Our own message, to peers that have answered CAPABILITIES: the commit index without entries. No reply.
+#: Extension, after CAPABILITIES: the commit index without entries. No response.
 COMMIT_NOTICE: Final = b"zmqraft.commit"
-#: Our own message, from clients to peers whose reply to CAPABILITIES offers it: asks for a read index.
+#: Extension, if CAPABILITIES offers it: a client's ReadIndex request.
 READ_INDEX: Final = b"zmqraft.read"
-#: Our own message, from peers that read the log like a client: asks for the request ids below the snapshot.
+#: Extension: fetches the request ids that a snapshot covers, for peers that catch up with RequestEntries.
 SNAPSHOT_REQUESTS: Final = b"zmqraft.requests"
-#: Our own message, to peers that have answered CAPABILITIES: InstallSnapshot with the snapshot's context.
+#: Extension, after CAPABILITIES: InstallSnapshot with the snapshot's metadata.
 EXTENDED_INSTALL_SNAPSHOT: Final = b"zmqraft.snapshot"
-#: Our own message, to peers that have answered CAPABILITIES: a heartbeat while a response is overdue.
+#: Extension, after CAPABILITIES: a heartbeat while a response is overdue.
 PING: Final = b"zmqraft.ping"
-#: Our own message, to peers that have answered CAPABILITIES: a part of a large request.
+#: Extension, after CAPABILITIES: a fragment of a large request.
 FRAGMENT: Final = b"zmqraft.fragment"
-#: The first frame of our own response to a peer whose request was not handled. See `Protocols.REJECTION`.
+#: Extension: the first frame of the response to a peer's request that was not handled. See `Protocols.REJECTION`.
 REJECTED: Final = b"zmqraft.rejected"
-#: Our own message, from an operator to a peer that waits for the other founders: start without them.
+#: Extension: an operator forces a peer to bootstrap without waiting for the other initial members.
 BOOTSTRAP: Final = b"zmqraft.bootstrap"
-#: Our own message, to peers that have answered CAPABILITIES: the leader hands over to the peer that it names. No reply.
+#: Extension, after CAPABILITIES: a leadership transfer to the named peer. No response.
 TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 
-#: Our own message, from clients and followers to leaders that are known to be ours: many updates at once.
+#: Extension: a batch of updates, from a client or follower to a known zmqraft leader.
 UPDATES: Final = b"zmqraft.updates"
-#: How many updates it can contain. With larger messages, clients and peers would wait for each other.
+#: The maximum number of updates in a batch. Larger batches would defeat pipelining between clients and peers.
 UPDATES_MAX: Final = 512
-#: Stands for the identity of the client in updates for which no client waits: all but the last in a message with many,
-#: and those from the programs of peers, which see the updates in the log. No socket can have this identity.
+#: The placeholder client identity of updates that need no response: all but the last of a batch, and the local updates
+#: of peers, which find them in the log. No socket can have this identity.
 NOBODY: Final = b"\0own"
-#: Our own message, from clients to peers whose type they know: asks for the peer's status.
+#: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"
-#: Our own message, from clients: which entries a consumer still needs.
+#: Extension: a client registers which entries a consumer still needs.
 CONSUMER_UPDATE: Final = b"zmqraft.consumer"
-#: Our own message, from a follower to its leader: the follower's disk is nearly full. No reply. Peers of zmq-raft pass
-#: it to their state machine.
+#: Extension: a follower reports low disk space to its leader. No response. A zmq-raft peer passes it to its state
+#: machine.
 DISK_NOTICE: Final = b"zmqraft.disk"
 
-#: Our own message, from programs with replicated objects: a question to the objects of a peer. It changes nothing.
+#: Extension: a read-only query of a peer's replicated objects.
 QUESTION: Final = b"replicated"
-#: The first frame of our own reply to any message that the key of the sender does not allow. The second is the reason.
+#: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
+#: the reason.
 DENIED: Final = b"zmqraft.denied"
 
 # Status of a ConfigUpdate reply.
@@ -115,41 +116,40 @@ PORT_DEFAULT: Final = 8047
 
 ELECTION_TIMEOUT_MIN_MS: Final = 200
 ELECTION_TIMEOUT_MAX_MS: Final = 300
-#: Added to the first election timeout after the start, so that a restarted peer listens first.
+#: Added to the first election timeout, so that a restarted peer has time to discover the leader.
 ELECTION_TIMEOUT_START_EXTRA_MS: Final = 300
-#: A vote request without a reply is repeated after this time.
+#: The retransmission timeout of RequestVote.
 RPC_TIMEOUT_MS: Final = 50
-#: An idle leader sends an empty AppendEntries this long after the last reply.
+#: An idle leader sends a heartbeat this long after the last response.
 APPEND_ENTRIES_HEARTBEAT_INTERVAL_MS: Final = 70
-#: An AppendEntries without a reply is repeated after this time: MIN without entries, MAX with entries and for
-#: snapshots.
+#: The retransmission timeout of AppendEntries: MIN for heartbeats, and MAX for entries and snapshots.
 APPEND_ENTRIES_RPC_TIMEOUT_MIN_MS: Final = 70
 APPEND_ENTRIES_RPC_TIMEOUT_MAX_MS: Final = 140
 
 MAX_LOG_ENTRY_DATA_SIZE: Final = 10 * 1024 * 1024
-#: An AppendEntries, a snapshot chunk and a reply to RequestEntries carry about this many bytes.
+#: The target payload size of AppendEntries, snapshot chunks and RequestEntries responses, in bytes.
 PEER_MSG_DATA_SIZE: Final = 65536
-#: An AppendEntries to one of our own peers carries up to this many bytes, so that a whole batch needs one sync.
+#: The maximum payload of AppendEntries to a zmqraft peer. It is large, so that a whole batch needs only one sync.
 PACKED_APPEND_SIZE_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of entries in one reply to RequestEntries.
 REQUEST_ENTRIES_COUNT_MAX: Final = 4096
 
 REQUEST_ID_TTL_MS: Final = 8 * 3600 * 1000
 REQUEST_ID_TTL_ACCEPT_MARGIN_MS: Final = 15 * 60 * 1000
-#: Beyond this number, old request ids are forgotten early. This many take about 40 MB, and 20 MB in a snapshot.
+#: Beyond this count, the oldest request ids are evicted early. A full cache takes about 40 MB, or 20 MB in a snapshot.
 REQUEST_ID_CACHE_MAX: Final = 1_000_000
 REQUEST_ENTRIES_HIGH_WATERMARK: Final = 8000
 REQUEST_ENTRIES_TTL_MS: Final = 5000
 REQUEST_ENTRIES_PIPELINES: Final = 5
 REQUEST_ENTRIES_SNAPSHOT_PIPELINES: Final = 2
 
-#: zmq-raft has 16384. Each new file makes updates wait for several syncs.
+#: Entries per index file. zmq-raft uses 16384, but each new file stalls updates for several syncs.
 INDEX_FILE_CAPACITY: Final = 65536
 INDEX_FILE_CAPACITY_MAX: Final = 16777215
-#: The entries in one index file have fewer bytes than this. If the next entry does not fit, a new file is started.
+#: The size limit for the entries of one index file, in bytes. An entry that does not fit starts a new file.
 INDEX_FILE_DATA_SIZE_MAX: Final = 2**30 - 1
-#: Keep this many old snapshots, old state files, and logs that a leader's snapshot has replaced. Their names contain
-#: the date. Only operators need them, and each may be as large as the data itself.
+#: The number of rotated snapshots, state files and replaced logs to keep. Only operators need them, and each may be as
+#: large as the data itself.
 ROTATED_FILES_MAX: Final = 2
 
 BROADCAST_HEARTBEAT_INTERVAL_MS: Final = 500

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def replicas(request: pytest.FixtureRequest) -> Iterator[Replicas]:
-    """Run commands on simulated peers: ``peer = replicas(counter)``, then ``peer.apply(counter.add, 5)``.
+    """Run commands on simulated peers.
+
+    Create a peer with ``peer = replicas(counter)``, then call ``peer.apply(counter.add, 5)``.
 
     The test fails if the replicas diverge, or if a command modifies the state and then raises an exception.
 

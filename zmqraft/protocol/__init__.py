@@ -1,7 +1,7 @@
-"""Encodes and decodes messages, log entries and request ids (docs/protocol.md, "Frames" and "Messages").
+"""Encoding and decoding of messages, log entries and request ids.
 
-All bytes from outside are validated here. Anything malformed raises RemoteProtocolError. The receiver then drops the
-message and counts it.
+All external input is validated here. Malformed input raises `RemoteProtocolError`, and the receiver drops and counts
+the message. The wire format is specified in docs/protocol.md, "Frames" and "Messages".
 """
 
 from __future__ import annotations

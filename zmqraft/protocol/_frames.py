@@ -1,7 +1,7 @@
-"""Encodes and decodes frames and whole messages (docs/protocol.md, "Frames"). The pure twin of _speedups/frames.pyx.
+"""Frame and message codecs (docs/protocol.md, "Frames"). The pure-Python fallback for _speedups/frames.pyx.
 
-Whatever the input, ``encode_*`` raises only LocalProtocolError, and ``decode_*`` and ``check_*`` raise only
-RemoteProtocolError. Import either twin through `zmqraft.protocol.frames`.
+For any input, ``encode_*`` raises only LocalProtocolError, and ``decode_*`` and ``check_*`` raise only
+RemoteProtocolError. Import them from `zmqraft.protocol.frames`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 #: A frame from a socket. A memoryview must be contiguous, with one dimension and format "B".
 Frame: TypeAlias = "bytes | bytearray | memoryview"
 
-#: The longest form of a uint that is accepted. The shortest form of INTEGER_MAX has 7 bytes.
+#: The maximum accepted size of a uint. INTEGER_MAX needs 7 bytes.
 UINT_SIZE_MAX: Final = 8
 
 _TYPE_OFFSET = REQUEST_ID_SIZE
@@ -52,14 +52,14 @@ def _to_bytes(frame: object) -> bytes:
 
 
 def encode_bytes(value: Frame) -> bytes:
-    """Return the bytes as they are."""
+    """Return the bytes unchanged."""
     if not is_frame(value):
         raise LocalProtocolError(f"expected bytes, not {type(value).__name__}")
     return bytes(value)
 
 
 def decode_bytes(frame: Frame) -> bytes:
-    """Return the bytes as they are."""
+    """Return the bytes unchanged."""
     return _to_bytes(frame)
 
 
@@ -82,7 +82,17 @@ def decode_string(frame: Frame) -> str:
 
 
 def encode_uint(value: int) -> bytes:
-    """Encode an integer from 0 to INTEGER_MAX in as few bytes as possible, least significant byte first."""
+    """Encode an unsigned integer in as few bytes as possible, little-endian.
+
+    Args:
+        value: An integer from 0 to ``2**53 - 1``.
+
+    Returns:
+        A frame of 1 to 7 bytes.
+
+    Raises:
+        LocalProtocolError: The value is not an int, or is out of range.
+    """
     if not _is_integer(value):
         raise LocalProtocolError(f"expected an int, not {type(value).__name__}")
     if not 0 <= value <= INTEGER_MAX:
@@ -91,7 +101,17 @@ def encode_uint(value: int) -> bytes:
 
 
 def decode_uint(frame: Frame) -> int:
-    """Decode an integer of 1 to 8 bytes, least significant byte first. Trailing zero bytes are accepted."""
+    """Decode a little-endian unsigned integer.
+
+    Args:
+        frame: 1 to 8 bytes. Trailing zero bytes are accepted.
+
+    Returns:
+        An integer from 0 to ``2**53 - 1``.
+
+    Raises:
+        RemoteProtocolError: The size or the value is out of range.
+    """
     data = _to_bytes(frame)
     if not 1 <= len(data) <= UINT_SIZE_MAX:
         raise RemoteProtocolError(f"a uint must have 1 to {UINT_SIZE_MAX} bytes, not {len(data)}")
@@ -120,18 +140,38 @@ def encode_bool(value: bool) -> bytes:
 
 
 def decode_bool(frame: Frame) -> bool:
-    """Return whether there is a first byte other than 0."""
+    """Return whether the first byte exists and is nonzero."""
     data = _to_bytes(frame)
     return bool(data) and data[0] != 0
 
 
 def encode_json(value: object) -> bytes:
-    """Encode a JSON value as MessagePack, with integers from 2**31 on as float64. See `zmqraft._msgpack`."""
+    """Encode a JSON value as MessagePack. As in zmq-raft, integers beyond 32 bits become float64.
+
+    Args:
+        value: None, a bool, number or str, or a list or str-keyed dict of these.
+
+    Returns:
+        The frame.
+
+    Raises:
+        LocalProtocolError: JSON cannot represent the value, or it exceeds a size or nesting limit.
+    """
     return _msgpack.pack(value)
 
 
 def decode_json(frame: Frame) -> object:
-    """Decode a JSON value from MessagePack. Integral numbers always become int."""
+    """Decode a JSON value from MessagePack.
+
+    Args:
+        frame: Exactly one MessagePack value.
+
+    Returns:
+        The value. Integral floats are converted to int.
+
+    Raises:
+        RemoteProtocolError: The frame is malformed, is not a JSON value, or exceeds a size or nesting limit.
+    """
     return _msgpack.unpack(_to_bytes(frame))
 
 
@@ -154,7 +194,20 @@ def decode_request_id(frame: Frame) -> bytes:
 
 
 def encode_entry(request_id: Frame, entry_type: int, term: int, data: Frame) -> bytes:
-    """Encode a log entry: request id (12 bytes), type (1 byte), term (7 bytes, least significant first) and data."""
+    """Encode a log entry in its wire and file format.
+
+    Args:
+        request_id: 12 bytes.
+        entry_type: An `EntryType`, stored in 1 byte.
+        term: The term, stored in 7 bytes, little-endian.
+        data: The payload, which must not be empty.
+
+    Returns:
+        The four fields, concatenated in this order.
+
+    Raises:
+        LocalProtocolError: An argument is invalid.
+    """
     if not (is_frame(request_id) and is_frame(data)):
         raise LocalProtocolError("the request id and the data of a log entry must be bytes")
     if len(request_id) != REQUEST_ID_SIZE:
@@ -217,7 +270,7 @@ def _decode_entry_frame(frame: Frame) -> bytes:
 
 # --- messages -------------------------------------------------------------------------------------------------------
 
-#: For each kind of frame: its encoder, its decoder, and the value for a missing frame.
+#: For each kind of frame: its encoder, its decoder, and the value of a missing frame.
 _KINDS: Final[dict[str, tuple[Callable[[Any], bytes], Callable[[Any], Any], object]]] = {
     "b": (encode_bytes, decode_bytes, None),
     "s": (encode_string, decode_string, None),
@@ -231,11 +284,11 @@ _KINDS: Final[dict[str, tuple[Callable[[Any], bytes], Callable[[Any], Any], obje
 
 
 class MessageCodec:
-    """Converts between the frames of a message, starting with the type, and a tuple of values.
+    """Converts between the frames of a message and a tuple of values. `FramesProtocol` builds it from a schema.
 
-    ``kinds`` has one letter for each field in ``fields``. Fields from position ``required`` on may be missing. With
-    ``repeated``, the last field stands for any number of frames. If ``first`` is given, the first field must have that
-    value, and must be required and of type bytes. `FramesProtocol` creates this from its schema.
+    ``kinds`` has one letter per field. Fields from position ``required`` on are optional. With ``repeated``, the last
+    field matches any number of frames. If ``first`` is given, the first field must be required, of type bytes, and
+    equal to it.
     """
 
     __slots__ = ("_absent", "_decoders", "_encoders", "_fields", "_first", "_name", "_repeated", "_required")
@@ -257,7 +310,7 @@ class MessageCodec:
         self._first = first
 
     def encode(self, values: Sequence[Any]) -> list[bytes]:
-        """Return the frames. Raises LocalProtocolError if the values do not fit the message."""
+        """Return the frames. Raises LocalProtocolError if the values do not match the schema."""
         if not isinstance(values, (list, tuple)):
             raise LocalProtocolError(f"{self._name}: expected a tuple of values, not {type(values).__name__}")
         if len(values) > len(self._fields):
@@ -286,7 +339,7 @@ class MessageCodec:
         return frames
 
     def decode(self, frames: Sequence[Frame]) -> tuple[Any, ...]:
-        """Return the values. Raises RemoteProtocolError if the frames do not fit the message."""
+        """Return the values. Raises RemoteProtocolError if the frames do not match the schema."""
         if not isinstance(frames, (list, tuple)):
             raise RemoteProtocolError(f"{self._name}: expected a list of frames, not {type(frames).__name__}")
         if len(frames) < self._required:
@@ -309,7 +362,7 @@ class MessageCodec:
         return tuple(values)
 
     def _present(self, values: Sequence[Any]) -> int:
-        """Return the number of values, without those at the end that stand for missing frames."""
+        """Return the number of values, ignoring trailing ones that represent missing frames."""
         count = len(values)
         while count > self._required and (values[count - 1] is self._absent[count - 1] or values[count - 1] is ABSENT):
             count -= 1

@@ -1,7 +1,7 @@
-"""Batches of log entries, each in one contiguous buffer. The pure twin of _speedups/log_index.pyx.
+"""Contiguous batches of log entries. The pure-Python fallback for _speedups/log_index.pyx.
 
-An `EntryBatch` is immutable, and its entries were validated when it was created, so other code can trust them. Import
-either twin through `zmqraft.protocol.log_index`.
+An `EntryBatch` is immutable and validated on creation, so other code can trust its entries. Import it from
+`zmqraft.protocol.log_index`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zmqraft.protocol.log_entry import EntryType, LogEntry
 
 _TYPE_OFFSET: Final = REQUEST_ID_SIZE
 _TERM_OFFSET: Final = REQUEST_ID_SIZE + 1
-#: An empty batch may come after the last entry of the longest possible log.
+#: An empty batch may follow the last entry of the longest possible log.
 _INDEX_MAX: Final = INTEGER_MAX + 1
 #: The largest offset in the table of an index file.
 _OFFSET_MAX: Final = 2**32 - 1
@@ -40,7 +40,7 @@ def _checked_table(table: object) -> array[int]:
 
 
 def _frozen(data: Frame) -> bytes | memoryview:
-    """Return the data itself if it cannot change, otherwise a copy."""
+    """Return the data itself if it is read-only, otherwise a copy."""
     if type(data) is bytes:
         return data
     try:
@@ -66,14 +66,21 @@ def _check_sizes(offsets: Sequence[object], size: int) -> None:
 
 @final
 class EntryBatch:
-    """Consecutive log entries in one contiguous buffer.
+    """An immutable sequence of consecutive log entries in one contiguous buffer.
 
-    ``first_index`` is the index of the first entry. ``data`` has the bytes of all entries, as in an index file.
-    ``ends`` has the offset in ``data`` at which each entry ends.
+    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
+    invalid one raises `IndexError`.
 
-    A batch is immutable, and copies data that could change. The constructor checks only that each entry is longer than
-    its header and lies within ``data`` (LocalProtocolError). For bytes from outside, use `from_frames`, `from_buffer`
-    or `from_table`, which validate the entries.
+    The constructor checks only entry sizes. For external input, use `from_frames`, `from_buffer` or `from_table`, which
+    also validate the headers.
+
+    Args:
+        first_index: The log index of the first entry.
+        data: The concatenated entries, as in an index file. A mutable buffer is copied.
+        ends: The end offset of each entry in ``data``.
+
+    Raises:
+        LocalProtocolError: An entry has no payload, or ``ends`` does not match ``data``.
     """
 
     __slots__ = ("_buffer", "_count", "_first_index", "_low", "_offsets")
@@ -81,7 +88,7 @@ class EntryBatch:
     def __init__(self, first_index: int, data: Frame, ends: Sequence[int]) -> None:
         self._first_index = _checked_index(first_index)
         self._buffer = _frozen(data)
-        #: The offsets at which entries begin and end in the buffer. Those of this batch start at position `_low`.
+        #: Entry boundaries in the buffer. Slices share them, and this batch starts at position `_low`.
         self._offsets: Sequence[int] = [0, *ends]
         self._low = 0
         self._count = len(self._offsets) - 1
@@ -102,12 +109,12 @@ class EntryBatch:
 
     @classmethod
     def empty(cls, first_index: int) -> EntryBatch:
-        """Return a batch without entries. The next entry would have this index."""
+        """Return an empty batch whose next entry would have ``first_index``."""
         return cls._part(_checked_index(first_index), b"", (0,), 0, 0)
 
     @classmethod
     def from_frames(cls, first_index: int, frames: Iterable[Frame]) -> EntryBatch:
-        """Return a batch with the frames of a message. Raises RemoteProtocolError if one is not a log entry."""
+        """Create a batch from one frame per entry. Raises `RemoteProtocolError` if an entry is malformed."""
         _checked_index(first_index)
         parts = list(frames)
         for frame in parts:
@@ -116,7 +123,7 @@ class EntryBatch:
 
     @classmethod
     def from_checked_frames(cls, first_index: int, frames: Sequence[Frame]) -> EntryBatch:
-        """Return a batch with frames that are known to be log entries, because a FramesProtocol has decoded them."""
+        """Create a batch from entry frames that a `FramesProtocol` has already validated."""
         _checked_index(first_index)
         parts = list(frames)
         for position, frame in enumerate(parts):
@@ -128,17 +135,28 @@ class EntryBatch:
 
     @classmethod
     def from_buffer(cls, first_index: int, data: Frame, ends: Sequence[int]) -> EntryBatch:
-        """Return a batch with bytes from a file. Raises RemoteProtocolError if an entry is malformed."""
+        """Create a batch like the constructor, but raise `RemoteProtocolError` if an entry is malformed."""
         _checked_index(first_index)
         check_entries(data, ends)
         return cls(first_index, data, ends)
 
     @classmethod
     def from_table(cls, first_index: int, data: Frame, table: array[int], low: int, high: int) -> EntryBatch:
-        """Return a batch with bytes from an index file. ``table`` has the end offsets, as an array of type "I".
+        """Create a batch from part of an index file.
 
-        The entries are those at the positions from ``low`` up to, but not including, ``high``. Raises
-        RemoteProtocolError if one is malformed, or if the size of ``data`` does not match.
+        Args:
+            first_index: The log index of the first entry.
+            data: The bytes of exactly the selected entries.
+            table: The end offsets of the file's entries, as an array of type "I".
+            low: The table position of the first entry.
+            high: The table position after the last entry.
+
+        Returns:
+            The validated batch.
+
+        Raises:
+            RemoteProtocolError: An entry is malformed, or the size of ``data`` does not match.
+            LocalProtocolError: The positions are outside the table.
         """
         _checked_index(first_index)
         _checked_table(table)
@@ -150,7 +168,7 @@ class EntryBatch:
 
     @classmethod
     def from_entries(cls, entries: Sequence[LogEntry]) -> EntryBatch:
-        """Return a batch with these entries. There must be at least one, and their indexes must be consecutive."""
+        """Create a batch from one or more entries with consecutive indexes."""
         if not entries:
             raise LocalProtocolError("a batch of no entries has no first index; use EntryBatch.empty")
         first = entries[0].index
@@ -161,7 +179,7 @@ class EntryBatch:
 
     @classmethod
     def join(cls, batches: Sequence[EntryBatch]) -> EntryBatch:
-        """Join consecutive batches into one. There must be at least one."""
+        """Concatenate one or more consecutive batches."""
         if not batches:
             raise LocalProtocolError("no batches to join; use EntryBatch.empty")
         for batch in batches:
@@ -192,7 +210,7 @@ class EntryBatch:
 
     @property
     def ends(self) -> tuple[int, ...]:
-        """The end offset of each entry in `data`, as a new tuple each time. For one or two offsets, use `end`."""
+        """The end offset of each entry in `data`. This builds a tuple, so use `end` for single offsets."""
         low, offsets = self._low, self._offsets
         base = offsets[low]
         return tuple([end - base for end in offsets[low + 1 : low + self._count + 1]])
@@ -221,17 +239,17 @@ class EntryBatch:
         return self._offsets[self._at(position) + 1] - self._offsets[self._low]
 
     def frame(self, position: int) -> bytes:
-        """Return the bytes of the entry at a position. Positions start at 0."""
+        """Return the encoded entry at a position."""
         at = self._at(position)
         return bytes(self._buffer[self._offsets[at] : self._offsets[at + 1]])
 
     def frames(self) -> list[bytes]:
-        """Return the bytes of each entry, for the last frames of an AppendEntries or a RequestEntries reply."""
+        """Return one frame per entry, as in an AppendEntries request or a RequestEntries response."""
         buffer, offsets, low = self._buffer, self._offsets, self._low
         return [bytes(buffer[offsets[at] : offsets[at + 1]]) for at in range(low, low + self._count)]
 
     def entry(self, position: int) -> LogEntry:
-        """Return the entry at a position. Positions start at 0."""
+        """Return the entry at a position."""
         return LogEntry._from_checked(self.frame(position), self._first_index + to_index(position))
 
     def __iter__(self) -> Iterator[LogEntry]:
@@ -258,7 +276,7 @@ class EntryBatch:
         return bytes(self._buffer[self._offsets[at] + ENTRY_HEADER_SIZE : self._offsets[at + 1]])
 
     def term_runs(self) -> list[tuple[int, int]]:
-        """Return ``(index, term)`` for the first entry and for each entry whose term differs from the one before."""
+        """Return ``(index, term)`` for the first entry of each run of equal terms."""
         runs: list[tuple[int, int]] = []
         last = -1
         for position in range(self._count):
@@ -273,14 +291,11 @@ class EntryBatch:
         return [position for position in range(self._count) if self.type(position) == EntryType.CONFIG]
 
     def with_first_index(self, first_index: int) -> EntryBatch:
-        """Return the same entries with other indexes. The bytes are shared."""
+        """Return the same entries renumbered from ``first_index``, without copying."""
         return self._part(_checked_index(first_index), self._buffer, self._offsets, self._low, self._count)
 
     def slice(self, first: int, last: int) -> EntryBatch:
-        """Return the entries from index ``first`` to index ``last``, as far as they are in the batch.
-
-        The bytes are shared. An empty range gives an empty batch.
-        """
+        """Return the entries with indexes ``first`` to ``last`` inclusive, clamped to the batch, without copying."""
         first, last = to_index(first), to_index(last)
         low = max(first - self._first_index, 0)
         high = min(last - self._first_index + 1, self._count)
@@ -291,7 +306,7 @@ class EntryBatch:
         return self._part(self._first_index + low, self._buffer, self._offsets, self._low + low, high - low)
 
     def count_within(self, size_max: int, first: int = 0) -> int:
-        """Return how many entries from position ``first`` on fit into ``size_max`` bytes together. It may be 0."""
+        """Return how many entries from position ``first`` on fit in ``size_max`` bytes, possibly 0."""
         size_max, first = to_index(size_max), to_index(first)
         if not 0 <= first <= self._count:
             raise IndexError(f"position {shown(first)} is not in a batch of {self._count} entries")
@@ -300,7 +315,7 @@ class EntryBatch:
         return max(stop - 1 - low, 0)
 
     def prefix_of_size(self, size_max: int) -> EntryBatch:
-        """Return as many of the first entries as fit into ``size_max`` bytes, but at least one if there is any."""
+        """Return the longest prefix that fits in ``size_max`` bytes, but at least one entry if there is any."""
         count = max(self.count_within(size_max), 1)
         return self.slice(self._first_index, self._first_index + count - 1)
 
@@ -317,7 +332,7 @@ class EntryBatch:
 
 @final
 class BatchBuilder:
-    """Collects entries for a batch, one by one. Their terms must not go back."""
+    """Builds an `EntryBatch` entry by entry. Terms must not decrease."""
 
     __slots__ = ("_last_term", "_offsets", "_parts")
 
@@ -368,9 +383,10 @@ class BatchBuilder:
 
 
 def table_bytes(batch: EntryBatch, base: int) -> bytes:
-    """Return the part of an index file's table for a batch whose entries begin ``base`` bytes after the file's first.
+    """Return a batch's part of the offset table of an index file, for entries that start at data offset ``base``.
 
-    Raises LocalProtocolError if an entry ends at 4 GiB or more.
+    Raises:
+        LocalProtocolError: An entry would end at or beyond 4 GiB.
     """
     if not isinstance(batch, EntryBatch):
         raise LocalProtocolError(f"expected an EntryBatch, not {type(batch).__name__}")

@@ -1,6 +1,6 @@
-"""Sends and receives whole multipart messages, without waiting. The pure twin of _speedups/zmq_io.pyx.
+"""Non-blocking multipart send and receive. The pure-Python fallback for _speedups/zmq_io.pyx.
 
-Import it through `zmqraft.protocol.zmq_io`.
+Import the functions from `zmqraft.protocol.zmq_io`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zmqraft.protocol.log_index import BatchBuilder, EntryBatch
 
 
 def receive_messages(socket: zmq.Socket[bytes], count_max: int) -> list[list[bytes]]:
-    """Return the messages that have arrived, at most ``count_max`` of them."""
+    """Return up to ``count_max`` queued messages."""
     messages: list[list[bytes]] = []
     count_max = to_index(count_max)
     try:
@@ -29,10 +29,11 @@ def receive_messages(socket: zmq.Socket[bytes], count_max: int) -> list[list[byt
 def receive_with_entries(
     socket: zmq.Socket[bytes], head_count: int, count_max: int
 ) -> list[tuple[list[bytes], EntryBatch | None]]:
-    """Like `receive_messages`, but return the frames after the first ``head_count`` as a batch with first index 0.
+    """Like `receive_messages`, but collect the frames after the first ``head_count`` in a batch with first index 0.
 
-    Each message is a pair of frames and batch. If there are no such frames, if one is not a log entry, or if their
-    terms go back, then the batch is None, and the first part has all frames.
+    Returns:
+        A ``(frames, batch)`` pair per message. If there are no further frames, one is not a log entry, or their terms
+        decrease, the batch is None and ``frames`` is the whole message.
     """
     head_count = max(to_index(head_count), 0)
     return [_with_entries(frames, head_count) for frames in receive_messages(socket, count_max)]
@@ -53,9 +54,13 @@ def _with_entries(frames: list[bytes], head_count: int) -> tuple[list[bytes], En
 def send_message(
     socket: zmq.Socket[bytes], frames: Sequence[bytes], entries: EntryBatch | None = None, *, more: bool = False
 ) -> bool:
-    """Send ``frames``, followed by one frame for each of ``entries``. Return False if there is no room for the message.
+    """Send ``frames``, followed by one frame per entry. With ``more``, the caller must send the remaining frames.
 
-    With ``more``, the message does not end there, and the caller must send the rest.
+    Returns:
+        False if the send would block, otherwise True.
+
+    Raises:
+        ValueError: ``frames`` is empty.
     """
     message = [frame if type(frame) is bytes else bytes(memoryview(frame)) for frame in frames]
     if not message:

@@ -25,7 +25,7 @@ _LOOKUP_PAUSE_MAX_S = 2.0
 _LOOKUP_WAIT_S = 0.05
 _THREADS_MAX = 64
 _ENDPOINTS_MAX = 1024
-#: The timeout of a request for the security mechanism, the pause between two, and how long the result is valid.
+#: The timeout of a security mechanism probe, the interval between probes, and the TTL of the result.
 _PROBE_TIMEOUT_S = 2.0
 _PROBE_PAUSE_S = 1.0
 _PROBE_TTL_S = 5.0
@@ -38,7 +38,7 @@ _threads = threading.Semaphore(_THREADS_MAX)
 
 
 class Endpoint:
-    """What the process knows about one host and port. Thread-safe, and no method blocks."""
+    """Cached DNS and probe results for one host and port. Thread-safe and non-blocking."""
 
     def __init__(self, host: str, port: int) -> None:
         self.host = host
@@ -91,9 +91,9 @@ class Endpoint:
             self.addresses = tuple(sorted(self.addresses, key=lambda each: each == address))
 
     def mechanism(self, address: str) -> str:
-        """Return the security mechanism that the server has recently announced, or "", and request it again.
+        """Return the server's cached security mechanism, or "" if unknown, and refresh it in the background.
 
-        libzmq reports most handshakes that fail because of keys just like a server that hangs up.
+        libzmq does not distinguish most key-related handshake failures from a closed connection.
         """
 
         def probe() -> None:
@@ -117,12 +117,15 @@ _endpoint = functools.lru_cache(_ENDPOINTS_MAX)(Endpoint)
 
 
 def endpoint_of(url: str) -> Endpoint:
-    """Return the shared `Endpoint` of a canonical url."""
+    """Return the shared `Endpoint` of a canonical URL."""
     return _endpoint(*host_and_port(url))
 
 
 def read_mechanism(connection: socket.socket) -> str | None:
-    """Return the security mechanism of a ZeroMQ server, such as `ENCRYPTED`, or None if it hangs up without a byte.
+    """Read the security mechanism from a ZeroMQ server's greeting.
+
+    Returns:
+        The mechanism, such as `ENCRYPTED`, or None if the server closes the connection without sending anything.
 
     Raises:
         OSError: The connection failed or timed out.

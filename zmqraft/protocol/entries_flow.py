@@ -1,7 +1,6 @@
-"""The order and the flow control of one stream of log entries (docs/protocol.md, "RequestEntries").
+"""Ordering and flow control for one RequestEntries stream (docs/protocol.md, "RequestEntries").
 
-The items from an `EntriesFlow` continue exactly where the previous one ended, whatever the peers send, and also after a
-restart at another peer.
+An `EntriesFlow` yields items without gaps or duplicates, whatever the peers send, even after a failover.
 """
 
 from __future__ import annotations
@@ -19,14 +18,17 @@ from zmqraft.protocol.schema import Protocols
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """A part of the snapshot that replaces all entries up to ``index``.
+    """A chunk of the snapshot that replaces all entries up to ``index``.
 
-    ``term`` is the term of the entry at ``index``. ``offset`` is the position of ``data`` in the snapshot, and ``size``
-    is the size of the whole snapshot, both in bytes.
+    Chunks arrive in order. After a lost connection, the same or another snapshot may restart at offset 0; discard the
+    earlier chunks in that case. Also discard an incomplete snapshot if an entry follows.
 
-    The chunks of a snapshot follow each other without a gap. If the connection to the sender is lost, the snapshot may
-    start again, or be replaced by another one, with a chunk at offset 0. Then discard the chunks before it. Also
-    discard an incomplete snapshot if an entry follows.
+    Attributes:
+        index: The index of the last entry that the snapshot covers.
+        term: The term of that entry.
+        offset: The position of ``data`` in the snapshot, in bytes.
+        size: The size of the whole snapshot, in bytes.
+        data: The content of the chunk.
     """
 
     index: int
@@ -47,7 +49,7 @@ Position: TypeAlias = "tuple[int, int | None, int | None]"
 
 
 def encode_position(secret: bytes, position: Position, *, is_zmqraft: bool) -> list[bytes]:
-    """Return a request, or an acknowledgement. A peer that ``is_zmqraft`` may send packed entries."""
+    """Encode a request or an acknowledgement. With ``is_zmqraft``, allow packed entries in the response."""
     index, count, offset = position
     if is_zmqraft:
         return Protocols.REQUEST_PACKED_ENTRIES.encode_request(REQUEST_ENTRIES, secret, index, count, offset or 0, True)
@@ -56,12 +58,14 @@ def encode_position(secret: bytes, position: Position, *, is_zmqraft: bool) -> l
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """The outcome of a reply.
+    """The result of handling one response.
 
-    ``item`` is the new content, if any. ``acknowledgement`` is what to send so that the peer sends one more reply, or
-    None. ``finished`` means that the stream is complete. ``restart`` means that the stream must be requested again,
-    from its position. ``repeated`` means that all content had been received before, so the peer and this side are out
-    of step.
+    Attributes:
+        item: The new content, if any.
+        acknowledgement: The position to send so that the peer sends one more response, or None.
+        finished: Whether the stream is complete.
+        restart: Whether the stream must be requested again from its current position.
+        repeated: Whether the response was a duplicate, which means that both sides are out of sync.
     """
 
     item: EntriesItem | None
@@ -82,15 +86,15 @@ class _Snapshot:
 
 
 class EntriesFlow:
-    """The stream of entries after ``previous_index``, at most ``count`` of them.
+    """Tracks a stream of up to ``count`` entries after ``previous_index``.
 
-    If the stream needs a snapshot, it starts at ``snapshot_offset``. `previous_index` moves on with each entry and each
-    complete snapshot.
+    If the stream needs a snapshot, it resumes at ``snapshot_offset``. ``previous_index`` advances with each entry and
+    each complete snapshot.
     """
 
     def __init__(self, previous_index: int, count: int | None = None, snapshot_offset: int | None = None) -> None:
         self.previous_index = previous_index
-        #: How many entries are still wanted, or None for all.
+        #: The number of remaining entries, or None for no limit.
         self.count = count
         #: The stream must not end before this index, unless it reaches ``count``.
         self.least_index = 0
@@ -105,10 +109,7 @@ class EntriesFlow:
         return self.previous_index, self.count, self._snapshot.offset if self._snapshot else self._snapshot_offset
 
     def restart(self, same_peer: bool) -> None:
-        """Prepare to request the stream again.
-
-        At another peer, a snapshot starts over, because its bytes may differ.
-        """
+        """Prepare to request the stream again. A snapshot restarts on another peer, because its bytes may differ."""
         self._owed = self._owed or self._more_follow
         self._more_follow = False
         if not same_peer and self._snapshot is not None:
@@ -116,9 +117,14 @@ class EntriesFlow:
             self._snapshot_offset = None
 
     def receive_entries(self, status: int, value: object, last_index: int | None, frames: Sequence[bytes]) -> Received:
-        """Handle a reply with status 1 or 2. Its entries are packed if ``value`` is True.
+        """Handle a response with status 1 or 2, whose entries are packed if ``value`` is True.
 
-        Raises OutOfOrderError if there is a gap before its entries, and RemoteProtocolError if the reply is malformed.
+        Returns:
+            The new entries and the next action.
+
+        Raises:
+            OutOfOrderError: There is a gap before the entries.
+            RemoteProtocolError: The response is malformed.
         """
         batch = unpack(0, *frames) if value is True and len(frames) == 2 else EntryBatch.from_frames(0, frames)
         if status not in (ENTRIES_MORE, ENTRIES_LAST) or last_index is None or last_index < len(batch):
@@ -137,9 +143,14 @@ class EntriesFlow:
         return self._receive_batch(status, batch)
 
     def receive_chunk(self, value: object, index: int | None, frames: Sequence[bytes]) -> Received:
-        """Handle a reply with status 3, whose ``value`` is [byte offset, total size, snapshot term].
+        """Handle a response with status 3, whose ``value`` is ``[byte offset, total size, snapshot term]``.
 
-        Raises OutOfOrderError if there is a gap before the chunk, and RemoteProtocolError if the reply is malformed.
+        Returns:
+            The chunk and the next action.
+
+        Raises:
+            OutOfOrderError: There is a gap before the chunk.
+            RemoteProtocolError: The response is malformed.
         """
         chunk = _decode_chunk(value, index, frames)
         if chunk.index <= self.previous_index:
@@ -162,8 +173,7 @@ class EntriesFlow:
     def _receive_no_entries(self, status: int) -> Received:
         if status == ENTRIES_MORE:
             raise RemoteProtocolError("RequestEntries reply: it announces more entries, but contains none")
-        # If the previous peer had applied more entries, ask this one again: they are committed, so it will apply them,
-        # too.
+        # If the previous peer had more entries, retry: they are committed, so this peer will apply them too.
         return Received(None, finished=not self._owed and self.previous_index >= self.least_index)
 
     def _receive_batch(self, status: int, batch: EntryBatch) -> Received:
@@ -176,11 +186,11 @@ class EntriesFlow:
         self._snapshot_offset = None
         if self.count is not None:
             self.count -= len(new)
-        on_fast_path = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
+        ended_early = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
         finished = status == ENTRIES_LAST or self.count == 0
         self._more_follow = not finished
         self._owed = False
-        if on_fast_path:
+        if ended_early:
             return Received(new, restart=True)
         return Received(new, None if finished else (self.previous_index, self.count, None), finished)
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes frames and whole messages. Compiled or pure; see `zmqraft.protocol._frames`."""
+"""Frame and message codecs: the compiled module, or its fallback `zmqraft.protocol._frames`."""
 
 # ruff: noqa: F403, F405
 

@@ -1,6 +1,6 @@
-"""Keys: the files that contain them, and how they protect a connection. See docs/security.md, "Keys".
+"""Key files, and CURVE encryption and authentication for sockets. See docs/security.md, "Keys".
 
-Encryption and authentication are those of ZeroMQ (CURVE). In files, a key has 64 hexadecimal digits.
+Files store each key as 64 hexadecimal digits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from zmq.utils import z85
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import NO_KEY, split_key
 
-#: The name of the file with the public keys that peers accept. It is next to the key file.
+#: The file of authorized public keys, in the directory of the key file.
 AUTHORIZED_NAME = "authorized_keys"
 #: The first word of the line with the secret key in a key file.
 _SECRET = "secret"
@@ -27,7 +27,7 @@ _KEY = re.compile(r"[0-9a-fA-F]{64}\Z")
 
 
 class KeyRole(enum.IntEnum):
-    """What the owner of a key may do. Each role includes the ones before it."""
+    """The permissions of a key. Each role includes the lower ones."""
 
     READER = 1
     WRITER = 2
@@ -35,12 +35,12 @@ class KeyRole(enum.IntEnum):
     PEER = 4
 
 
-#: The roles that a file can give. Only the configuration of the cluster makes a peer.
+#: The roles that a file can grant. The peer role comes only from the cluster configuration.
 _ROLES = {role.name.lower(): role for role in KeyRole if role is not KeyRole.PEER}
 
 
 class KeyLine(NamedTuple):
-    """A line of a file with keys: ``kind`` is a role or "secret", and ``name`` is for people."""
+    """A line of a key file. ``kind`` is a role or "secret", and ``name`` is a human-readable label."""
 
     kind: str
     key: str
@@ -48,7 +48,14 @@ class KeyLine(NamedTuple):
 
 
 def read_key_file(path: Path) -> Iterator[KeyLine]:
-    """Yield the lines of a file with keys. Raises ConfigurationError if one is wrong."""
+    """Parse a key file.
+
+    Yields:
+        Each line that is not blank or a comment.
+
+    Raises:
+        ConfigurationError: The file is unreadable, or a line is malformed.
+    """
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
@@ -56,7 +63,7 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
         if isinstance(error, FileNotFoundError):
             reason += "; copy the file here, or create a key (see zmqraft keys new --help)"
         elif isinstance(error, PermissionError):
-            reason += "; the file and its directory must belong to the user who runs this program"
+            reason += "; the file and its directory must belong to the user who runs this process"
         raise ConfigurationError(f"{path}: {reason}") from None
     for number, line in enumerate(lines, 1):
         words = line.partition("#")[0].split(maxsplit=2)
@@ -64,7 +71,7 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
             continue
         kind, key, name = (*words, "", "")[:3]
         if kind not in (_SECRET, *_ROLES):
-            # The line may contain a secret, so the message must not.
+            # Do not quote the line, which may contain a secret.
             raise ConfigurationError(f"{path}, line {number}: must begin with {', '.join(_ROLES)} or {_SECRET}")
         if not _KEY.match(key):
             raise ConfigurationError(f"{path}, line {number}: a key has 64 hexadecimal digits")
@@ -72,9 +79,13 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
 
 
 def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:
-    """Return the role and the name of each public key. Raises ConfigurationError.
+    """Read an authorized keys file.
 
-    Also raises it if other users could add a key.
+    Returns:
+        The role and name of each public key.
+
+    Raises:
+        ConfigurationError: The file is invalid, or other users can write to it.
     """
     _check_mode(path, stat.S_IWGRP | stat.S_IWOTH, "change")
     keys: dict[str, tuple[KeyRole, str]] = {}
@@ -99,9 +110,9 @@ def _check_mode(path: Path, forbidden: int, what: str) -> None:
 
 
 def check_private(path: Path) -> None:
-    """Raise ConfigurationError if other users can read a file with a secret key.
+    """Raise ConfigurationError if other users can read a secret key file.
 
-    Its group may, if it belongs to root: containers get their secrets like this.
+    Group access is allowed if root owns the file, because container secrets are mounted that way.
     """
     belongs_to_root = False
     with contextlib.suppress(OSError):
@@ -110,10 +121,22 @@ def check_private(path: Path) -> None:
 
 
 class Keys:
-    """The key pair of a program."""
+    """A CURVE key pair, loaded from a key file.
+
+    Args:
+        path: A file with exactly one secret key, as created by ``zmqraft keys new``.
+
+    Attributes:
+        path: The key file.
+        public: The public key, as 64 hexadecimal digits.
+        members: The public keys of the cluster members. A peer keeps them up to date, and authorizes them.
+        learners: The public keys of the learners, which have the writer role.
+
+    Raises:
+        ConfigurationError: The file is missing or malformed, or other users can read it.
+    """
 
     def __init__(self, path: str | Path) -> None:
-        """Read a key file. Raises ConfigurationError if it cannot be used."""
         self.path = Path(path)
         check_private(self.path)
         secrets = [line.key for line in read_key_file(self.path) if line.kind == _SECRET]
@@ -121,9 +144,7 @@ class Keys:
             raise ConfigurationError(f"{self.path}: must contain one secret key, not {len(secrets)}")
         self._secret = secrets[0]
         self.public = public_key_of(self._secret)
-        #: The public keys of the members of the cluster. A peer keeps them up to date, and admits them.
         self.members: frozenset[str] = frozenset()
-        #: Those of the peers that are about to become members. They have the writer role.
         self.learners: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:
@@ -131,50 +152,48 @@ class Keys:
 
     @property
     def authorized_path(self) -> Path:
-        """The file with the public keys that peers accept, besides those of the members. It may be missing."""
+        """The optional file of public keys that peers accept in addition to those of members."""
         return self.path.with_name(AUTHORIZED_NAME)
 
-    def protect_listener(self, socket: zmq.Socket[Any]) -> None:
-        """Let a socket accept only connections that a ZAP handler admits. Call this before binding it.
-
-        What the socket has bound before stays as it is.
-        """
+    def secure_server(self, socket: zmq.Socket[Any]) -> None:
+        """Require CURVE and ZAP authentication on a socket. This affects only later binds."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, bytes.fromhex(self._secret))
-        # If a domain is enforced, libzmq admits nobody without a handler. Otherwise it would admit everyone.
+        # With an enforced domain, libzmq rejects all connections if there is no ZAP handler. Otherwise it accepts all.
         socket.setsockopt(zmq.ZAP_DOMAIN, b"zmqraft")
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
-    def protect_connection(self, socket: zmq.Socket[Any], key: str) -> None:
-        """Let the next connection of a socket be encrypted, and only to the owner of a public key."""
+    def secure_client(self, socket: zmq.Socket[Any], key: str) -> None:
+        """Encrypt the socket's next connection, and require the server to have the public key ``key``."""
         socket.setsockopt(zmq.CURVE_SERVERKEY, bytes.fromhex(key))
         socket.setsockopt(zmq.CURVE_PUBLICKEY, bytes.fromhex(self.public))
         socket.setsockopt(zmq.CURVE_SECRETKEY, bytes.fromhex(self._secret))
 
 
 def connect(socket: zmq.Socket[Any], url: str, keys: Keys | None) -> None:
-    """Connect a socket to a canonical url. With keys, the connection is encrypted.
+    """Connect a socket to a canonical URL, with encryption if ``keys`` is given.
 
-    Raises ConfigurationError if there are keys, and the url has none.
+    Raises:
+        ConfigurationError: ``keys`` is given, but the URL has no public key.
     """
-    place, key = split_key(url)
+    address, key = split_key(url)
     if keys is not None and key != NO_KEY:
         check_has_key(url)
-        keys.protect_connection(socket, key)
-    socket.connect(place)
+        keys.secure_client(socket, key)
+    socket.connect(address)
 
 
 def check_has_key(url: str) -> None:
-    """Raise ConfigurationError if a canonical url does not say which key its peer has."""
+    """Raise ConfigurationError if a canonical URL has no public key."""
     if not split_key(url)[1]:
         raise ConfigurationError(
-            f"{url} needs the public key of its peer, because this program has keys: write it as {url}?key=..., with "
+            f"{url} needs the public key of its peer, because keys is set: write it as {url}?key=..., with "
             "the key that `zmqraft keys public` prints"
         )
 
 
 def file_version(path: Path) -> tuple[int, ...] | None:
-    """Return something that changes with the content of a file, or None if there is no file."""
+    """Return a value that changes when a file is modified, or None if the file is missing."""
     try:
         status = path.stat()
     except OSError:
@@ -188,5 +207,5 @@ def new_secret_key() -> str:
 
 
 def public_key_of(secret: str) -> str:
-    """Return the public key that belongs to a secret key."""
+    """Derive the public key from a secret key."""
     return z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret)))).hex()

@@ -1,4 +1,4 @@
-"""A single log entry, for state machines, clients and tests. The server works with `EntryBatch` instead."""
+"""Single log entries, for state machines, clients and tests. The server uses `EntryBatch` instead."""
 
 from __future__ import annotations
 
@@ -13,7 +13,13 @@ _TERM_OFFSET = REQUEST_ID_SIZE + 1
 
 
 class EntryType(enum.IntEnum):
-    """The purpose of a log entry, as in the byte after its request id."""
+    """The type of a log entry.
+
+    Attributes:
+        STATE: A client's update, for the state machine.
+        CONFIG: A cluster configuration.
+        CHECKPOINT: The no-op entry of a new leader.
+    """
 
     STATE = 0
     CONFIG = 1
@@ -24,8 +30,12 @@ class EntryType(enum.IntEnum):
 class LogEntry:
     """One entry of the replicated log.
 
-    ``index`` is its position, starting at 1. ``term`` is the term in which a leader appended it. ``request_id`` is the
-    12-byte id from its client, or all zeros if no client requested it. ``data`` is its content, which is never empty.
+    Attributes:
+        index: The log index, starting at 1.
+        term: The term in which a leader appended the entry.
+        type: The entry type.
+        request_id: The client's 12-byte request id, or all zeros for an internal entry.
+        data: The payload, which is never empty.
     """
 
     index: int
@@ -46,23 +56,41 @@ class LogEntry:
 
     @property
     def is_checkpoint(self) -> bool:
-        """Whether this is the empty entry that a new leader appends."""
+        """Whether this is the no-op entry of a new leader."""
         return self.type is EntryType.CHECKPOINT
 
     def to_bytes(self) -> bytes:
-        """Return the entry as one frame, which is also its form in an index file. Raises LocalProtocolError."""
+        """Encode the entry in its wire and file format.
+
+        Returns:
+            One frame.
+
+        Raises:
+            LocalProtocolError: A field is invalid.
+        """
         return encode_entry(self.request_id, self.type, self.term, self.data)
 
     @classmethod
     def from_bytes(cls, frame: bytes | memoryview, index: int = 0) -> LogEntry:
-        """Decode one frame. Raises RemoteProtocolError if it is not a log entry."""
+        """Decode an entry.
+
+        Args:
+            frame: The encoded entry.
+            index: The log index, which is not part of the frame.
+
+        Returns:
+            The entry.
+
+        Raises:
+            RemoteProtocolError: The frame is not a valid entry.
+        """
         check_entry(frame)
         return cls._from_checked(bytes(frame), index)
 
     @classmethod
     def _from_checked(cls, frame: bytes, index: int) -> LogEntry:
-        """Decode a frame that is known to be a log entry. For `EntryBatch`."""
-        # `__init__` would take longer than everything else here, because the fields are frozen.
+        """Decode a frame that `EntryBatch` has already validated."""
+        # Bypass `__init__`, which is slow for a frozen dataclass.
         entry = cls.__new__(cls)
         _set_index(entry, index)
         _set_term(entry, int.from_bytes(frame[_TERM_OFFSET:ENTRY_HEADER_SIZE], "little"))
@@ -73,7 +101,7 @@ class LogEntry:
 
     @classmethod
     def checkpoint(cls, index: int, term: int) -> LogEntry:
-        """Return the entry that a new leader appends (docs/protocol.md, "Elections and commits", number 4)."""
+        """Return a new leader's no-op entry (docs/protocol.md, "Elections and commits", number 4)."""
         return cls(index, term, EntryType.CHECKPOINT, REQUEST_ID_NONE, CHECKPOINT_DATA)
 
 

@@ -1,4 +1,4 @@
-"""Batches of log entries. Compiled or pure; see `zmqraft.protocol._log_index`."""
+"""Batches of log entries: the compiled module, or its fallback `zmqraft.protocol._log_index`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""An outgoing connection of a peer, a client or a subscriber. See docs/design.md, "Connections".
+"""Outgoing connections of peers, clients and subscribers. See docs/design.md, "Connections".
 
-libzmq neither resolves names nor reconnects here. Each attempt gets a new socket with one numeric address, and nothing
-is sent before its handshake has succeeded. So the owner knows which messages went over which TCP connection.
+Name resolution and reconnection are done here, not by libzmq. Each attempt gets a new socket with one numeric address,
+and nothing is sent before the handshake succeeds. The owner therefore knows which TCP connection carried each message.
 """
 
 from __future__ import annotations
@@ -25,26 +25,28 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
 from zmqraft.protocol.zmq_io import receive_messages
 
-#: The kernel ends an idle connection 3 s after the last packet. ZMTP heartbeats would wait behind a large message.
+#: The kernel detects a dead idle connection 3 s after the last packet. ZMTP heartbeats would queue behind a large
+#: message.
 KEEPALIVE: Mapping[int, int] = {
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 1,
     zmq.TCP_KEEPALIVE_INTVL: 1,
     zmq.TCP_KEEPALIVE_CNT: 2,
 }
-#: It also ends one whose data is not acknowledged in time, or, on Linux, whose receive window stays closed that long.
+#: The kernel also closes a connection whose data is not acknowledged in time, or, on Linux, whose receive window stays
+#: closed that long.
 DEAD_CONNECTION_TIMEOUTS: Mapping[int, int] = {**KEEPALIVE, zmq.TCP_MAXRT: 2500}
 
 #: In practice, this means never. Do not use -1 or ZMQ_IMMEDIATE instead: with either, libzmq 4.3.5 removes the queue of
 #: a closed connection while it is read, and aborts the process if this happens within a message (fq.cpp, "!_more").
 _RECONNECT_NEVER_MS = 10**9
-#: The timeout of a lookup or a TCP connect, and that of a connect while there are more addresses to try.
+#: The timeout of a lookup or a TCP connect, and the shorter connect timeout while other addresses remain.
 _CONNECT_TIMEOUT_S = 2.0
 _NEXT_ADDRESS_TIMEOUT_S = 1.0
 _HANDSHAKE_TIMEOUT_S = 5.0
-#: An attempt that the owner gives up after this long counts against its address.
+#: An attempt that is abandoned after this long demotes its address.
 _ABANDONED_S = 0.25
-#: The pause after a failure doubles up to a limit, which is low so that a restarted peer is found at once.
+#: The backoff doubles up to a limit, which is low so that a restarted peer is found quickly.
 _PAUSE_MIN_S = 0.02
 _PAUSE_MAX_S = 0.08
 _HANG_UP_PAUSE_MAX_S = 0.25
@@ -59,7 +61,7 @@ _monitor_numbers = itertools.count()
 
 
 class State(enum.Enum):
-    """What a connection is doing."""
+    """The state of a `Connection`."""
 
     WAITING = "waiting"
     RESOLVING = "resolving"
@@ -70,11 +72,11 @@ class State(enum.Enum):
 
 
 class Failure(enum.Enum):
-    """What was observed when a connection failed, from the least to the most informative."""
+    """The observed cause of a connection failure, ordered from least to most informative."""
 
     NO_SOCKET = "cannot be reached, because this process cannot open a socket ({detail})"
     UNRESOLVED = "has a host name that does not resolve ({detail})"
-    # libzmq does not say which error it got.
+    # libzmq does not report the errno.
     REFUSED = "refuses connections, or there is no route to it"
     TIMED_OUT = "does not respond to connection attempts (timed out)"
     NO_HANDSHAKE = "accepts connections but does not complete the ZeroMQ handshake"
@@ -85,12 +87,12 @@ class Failure(enum.Enum):
     NO_KEYS = "has no keys, but its url has one: set keys on that peer"
     OTHER_KEY = "uses keys, but keeps closing handshakes for the key {key}: check that this is its public key"
     KEY_REFUSED = (
-        "does not accept the key of this program: add its public key, {own_key}, to {authorized} on the peers, or, if "
+        "does not accept the key of this process: add its public key, {own_key}, to {authorized} on the peers, or, if "
         "it is a peer itself, make it a member with zmqraft member add"
     )
 
     @property
-    def is_about_keys(self) -> bool:
+    def is_key_error(self) -> bool:
         """Whether there is evidence that the keys are wrong."""
         return self in (Failure.KEYS_NEEDED, Failure.NO_KEYS, Failure.OTHER_KEY, Failure.KEY_REFUSED)
 
@@ -105,27 +107,27 @@ class Watcher(Protocol):
     """Polls the sockets of connections."""
 
     def watch(self, opened: zmq.Socket[bytes], monitor_fd: int, /) -> None:
-        """Start polling a socket for messages, and ``monitor_fd`` for a reason to call `Connection.advance`."""
+        """Start polling a socket for messages, and ``monitor_fd`` for events to pass to `Connection.advance`."""
 
     def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int, /) -> None:
         """Stop polling both, because they are about to be closed."""
 
 
 class Connection:
-    """Connects to one url, and reconnects after failures. Nothing blocks. Not thread-safe.
+    """A non-blocking connection to one URL that reconnects after failures. Not thread-safe.
 
-    Call `advance` when `monitor_fd` is readable and at `deadline`. Times are in seconds of any monotonic clock.
+    Call `advance` when `monitor_fd` is readable and at `deadline`. Times are in seconds on any monotonic clock.
 
     Args:
         socket_type: ``zmq.DEALER`` or ``zmq.SUB``.
         context: Creates the sockets.
-        url: A canonical url.
+        url: A canonical URL.
         keys: Encrypts the connection, if given.
         options: ZeroMQ options for each socket, which override the defaults.
-        watcher: Is told about each socket.
+        watcher: Notified when a socket is opened or closed.
 
     Raises:
-        ConfigurationError: The url is invalid, or has no key although there are keys.
+        ConfigurationError: The URL is invalid, or ``keys`` is given and the URL has no public key.
     """
 
     def __init__(
@@ -149,10 +151,10 @@ class Connection:
         self.monitor_fd = -1
         #: The numeric address of the latest attempt.
         self.address: str | None = None
-        #: Why there is no connection, once all addresses were tried, and how often that has happened in a row.
+        #: The latest failure after trying all addresses, and the number of consecutive failures.
         self.failure: Failure | None = None
         self.failures = 0
-        #: How many handshakes have succeeded, and how long the last attempt took: three to five round trips.
+        #: The number of successful handshakes, and the duration of the last setup (three to five round trips).
         self.established = 0
         self.setup_s = 0.0
         self._socket_type = socket_type
@@ -169,7 +171,7 @@ class Connection:
         self._detail = ""
 
     def advance(self, now: float) -> None:
-        """Handle the events of the socket, and do what is due."""
+        """Handle socket events and expired timers."""
         self._read_events(now)
         while now >= self.deadline:
             if self.state is State.WAITING:
@@ -178,14 +180,14 @@ class Connection:
                 self._await_lookup(now)
             else:
                 self._time_out(now)
-            # A new `monitor_fd` signals nothing until its socket was found empty.
+            # `monitor_fd` is edge-triggered, so a new one must be drained before it signals.
             self._read_events(now)
 
     def explain(self, failure: Failure) -> Problem:
-        """Return a sentence about a failure of this connection."""
-        place, key = split_key(self.url)
+        """Describe a failure of this connection for an error message."""
+        address, key = split_key(self.url)
         if self.address not in (None, self.endpoint.host) and failure is not Failure.UNRESOLVED:
-            place += f" ({self.address})"
+            address += f" ({self.address})"
         detail = self.endpoint.error or "no response from the resolver"
         text = failure.value.format(
             detail=detail if failure is Failure.UNRESOLVED else self._detail,
@@ -193,12 +195,12 @@ class Connection:
             own_key=self._keys and self._keys.public,
             authorized=AUTHORIZED_NAME,
         )
-        problem = Problem(f"{place} {text}")
+        problem = Problem(f"{address} {text}")
         problem.failure = failure
         return problem
 
     def diagnose(self) -> Failure:
-        """Return what is known about why a response has not arrived."""
+        """Return the most likely reason for a missing response."""
         return self.failure or {
             State.RESOLVING: Failure.UNRESOLVED,
             State.HANDSHAKE: Failure.NO_HANDSHAKE,
@@ -206,11 +208,14 @@ class Connection:
         }.get(self.state, Failure.TIMED_OUT)
 
     def progress_at(self, received_at: float, now: float) -> float:
-        """Return when bytes of the first handshake or an incomplete message last moved; -inf if unknown.
+        """Detect transfer progress of the first handshake or of an incomplete message.
 
         Args:
             received_at: When the owner last read a complete message.
             now: The current time.
+
+        Returns:
+            The time at which bytes were last transferred, or ``-inf`` if unknown.
         """
         is_open = self.state is State.CONNECTED or (self.state is State.HANDSHAKE and not self.failures)
         if not is_open or (info := _tcp_info(self._tcp_fd)) is None:
@@ -224,13 +229,13 @@ class Connection:
         return max(arrived_at if is_receiving else -math.inf, sent_at if unsent_size and not retransmits else -math.inf)
 
     def abandon(self, now: float) -> None:
-        """Close the connection. If an attempt has stalled, the next connection to this url tries another address."""
+        """Close the connection. If an attempt has stalled, the next connection to this URL tries another address."""
         if self.address and self.state in (State.CONNECTING, State.HANDSHAKE) and now > self._began + _ABANDONED_S:
             self.endpoint.demote(self.address)
         self.close()
 
     def close(self) -> None:
-        """Close the socket and drop its unsent messages. May be called twice."""
+        """Close the socket and drop its unsent messages. Idempotent."""
         self.state, self.deadline = State.CLOSED, math.inf
         self._close_socket()
 
@@ -251,7 +256,7 @@ class Connection:
 
     def _await_lookup(self, now: float) -> None:
         if self.endpoint.is_resolving and now < self._began + _CONNECT_TIMEOUT_S:
-            # Polling saves each owner a way to be woken by other threads. Most lookups end before the first poll.
+            # Polling avoids a cross-thread wake-up mechanism in every owner. Most lookups finish before the first poll.
             self.deadline = now + min(0.001 + (now - self._began) / 2, _PAUSE_MAX_S)
         elif addresses := self.endpoint.addresses:
             first, *self._untried = addresses
@@ -288,7 +293,7 @@ class Connection:
             return
         if self._watcher is not None and self.monitor_fd >= 0:
             self._watcher.unwatch(self.socket, self.monitor_fd)
-        # This comes first, because libzmq's I/O thread blocks on an event that nobody can receive.
+        # Disable the monitor first, because libzmq's I/O thread blocks on an event that has no receiver.
         with contextlib.suppress(zmq.ZMQError):
             self.socket.disable_monitor()
         if self._monitor is not None:
@@ -320,9 +325,9 @@ class Connection:
                 self.failures = 0
             self._back_off(Failure.LOST, now)
         elif event == zmq.EVENT_DISCONNECTED:
-            self._attempt_failed(self._why_hung_up(), now)
+            self._attempt_failed(self._diagnose_disconnect(), now)
 
-    def _why_hung_up(self) -> Failure:
+    def _diagnose_disconnect(self) -> Failure:
         assert self.address is not None
         mechanism = "" if zmq.SOCKS_PROXY in self._options else self.endpoint.mechanism(self.address)
         if mechanism == ENCRYPTED:
@@ -344,7 +349,7 @@ class Connection:
 
     def _back_off(self, failure: Failure, now: float) -> None:
         limit_s = _HANG_UP_PAUSE_MAX_S if failure in (Failure.HUNG_UP, Failure.LOST) else _PAUSE_MAX_S
-        if failure.is_about_keys:
+        if failure.is_key_error:
             limit_s = _KEYS_PAUSE_MAX_S
         self.state, self.failure = State.WAITING, failure
         self.deadline = now + min(_PAUSE_MIN_S * 2 ** min(self.failures, 10), limit_s)
@@ -356,6 +361,7 @@ def set_options(target: zmq.Socket[bytes], options: Mapping[int, int | bytes]) -
 
     Raises:
         ConfigurationError: An option or its value is invalid.
+        zmq.ContextTerminated: The context was terminated.
     """
     for option, value in options.items():
         try:

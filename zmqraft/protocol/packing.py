@@ -1,6 +1,6 @@
 """Packs a whole batch of entries into two frames (docs/protocol.md, "Packed entries").
 
-They are the table and the data of an index file, so packing and unpacking cost next to nothing for each entry.
+The frames are the offset table and the data of an index file, so the per-entry cost is negligible.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zmqraft.protocol.log_index import BatchBuilder, EntryBatch, table_bytes
 
 
 def table_of(data: bytes) -> array[int]:
-    """Return the offsets in a table, which has 4 bytes for each. Raises ValueError if some bytes are left over."""
+    """Parse a table of 4-byte little-endian offsets. Raises ValueError if the size is not a multiple of 4."""
     table = array("I")
     table.frombytes(data)
     if sys.byteorder == "big":
@@ -24,12 +24,12 @@ def table_of(data: bytes) -> array[int]:
 
 
 def pack(batch: EntryBatch) -> list[bytes]:
-    """Return the table of the offsets at which the entries end, and the bytes of all entries."""
+    """Return two frames: the table of end offsets, and the concatenated entries."""
     return [table_bytes(batch, 0), bytes(batch.data)]
 
 
 def pack_updates(updates: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Pack updates, pairs of request id and data, as entries of term 0. Raises LocalProtocolError if one is invalid."""
+    """Pack ``(request id, data)`` pairs as entries of term 0. Raises LocalProtocolError if one is invalid."""
     builder = BatchBuilder()
     for request_id, data in updates:
         builder.append_entry(request_id, EntryType.STATE, 0, data)

@@ -1,9 +1,4 @@
-"""The schema of every message (docs/protocol.md, "Messages"), and `FramesProtocol`, which encodes and decodes by it.
-
-A schema has one ``name:type`` for each frame, with the types of docs/protocol.md, "Frames": bytes, string, uint, nuint,
-bool, json, entry and reqid. A ``?`` after the type means that the frame and all after it may be missing. A ``*`` stands
-for any number of frames, and is only possible at the end.
-"""
+"""The schema of every message (docs/protocol.md, "Messages"), and the codec `FramesProtocol`."""
 
 from __future__ import annotations
 
@@ -30,27 +25,36 @@ _REQUEST_HEAD: Final = "type:bytes secret:bytes"
 
 
 class FramesProtocol:
-    """The request and the reply of one type of message, as frames and as tuples of values.
+    """Encodes and decodes the request and response of one message type.
 
-    The frames are those after the message id. In a request, the first one is the type: ``[type, secret, ...]``. There
-    is one value for each field of the schema, in the same order. The values of a repeated field are one list.
+    The frames are those after the message id, so a request starts with ``[type, secret, ...]``. Each schema field maps
+    to one value, in order. A repeated field maps to one list.
 
-    - Decoding returns a value for every field. A missing frame becomes None, or `ABSENT` if it is json, because there
-      None stands for null. Additional frames are ignored, as in zmq-raft, since later versions may add some.
-    - Encoding takes the same tuple. You can leave out values at the end, or pass those that decoding returns for
-      missing frames.
+    A schema has one ``name:type`` per frame, separated by spaces. The types are bytes, string, uint, nuint, bool, json,
+    entry and reqid (docs/protocol.md, "Frames"). The suffix ``?`` marks an optional frame, which only optional frames
+    may follow. The suffix ``*`` marks a repeated frame, which must be last.
 
-    Encoding raises only LocalProtocolError, and decoding raises only RemoteProtocolError.
+    - Decoding returns a value for every field. A missing frame becomes None, or `ABSENT` for json, where None means
+      null. Extra frames are ignored for forward compatibility, as in zmq-raft.
+    - Encoding takes the same values. Optional ones can be omitted, or given as decoding returns them.
+
+    Args:
+        name: The name of the message, for error messages.
+        message_type: The type frame. Unless it is None, the type and secret fields are prepended to ``request``.
+        request: The request schema, such as ``"key:string version:uint?"``.
+        response: The response schema.
+
+    Attributes:
+        request_fields: The field names of the request.
+        response_fields: The field names of the response.
+
+    Raises:
+        ValueError: A schema is invalid.
     """
 
     __slots__ = ("_request", "_response", "message_type", "name", "request_fields", "response_fields")
 
     def __init__(self, name: str, message_type: bytes | None, request: str, response: str) -> None:
-        """Compile the schemas ``request`` and ``response``.
-
-        If there is a message type, the request starts with the type and the secret, which the schema leaves out. Raises
-        ValueError if a schema is invalid.
-        """
         head = "" if message_type is None else _REQUEST_HEAD
         self.name = name
         self.message_type = message_type
@@ -58,19 +62,19 @@ class FramesProtocol:
         self._response, self.response_fields = _codec(f"{name} reply", response, None)
 
     def encode_request(self, *values: Any) -> list[bytes]:
-        """Return the frames of a request. Raises LocalProtocolError."""
+        """Encode a request. Raises `LocalProtocolError` if the values do not match the schema."""
         return self._request.encode(values)
 
     def decode_request(self, frames: Sequence[bytes]) -> tuple[Any, ...]:
-        """Return the values of a request. Raises RemoteProtocolError."""
+        """Decode a request. Raises `RemoteProtocolError` if the frames do not match the schema."""
         return self._request.decode(frames)
 
     def encode_response(self, *values: Any) -> list[bytes]:
-        """Return the frames of a reply. Raises LocalProtocolError."""
+        """Encode a response. Raises `LocalProtocolError` if the values do not match the schema."""
         return self._response.encode(values)
 
     def decode_response(self, frames: Sequence[bytes]) -> tuple[Any, ...]:
-        """Return the values of a reply. Raises RemoteProtocolError."""
+        """Decode a response. Raises `RemoteProtocolError` if the frames do not match the schema."""
         return self._response.decode(frames)
 
     def __repr__(self) -> str:
@@ -101,7 +105,7 @@ def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, t
 
 
 class Protocols:
-    """Every message of the protocol, by name."""
+    """The `FramesProtocol` of every message. Extensions are messages or fields that only zmqraft has."""
 
     REQUEST_VOTE: Final = FramesProtocol(
         "RequestVote",
@@ -109,9 +113,9 @@ class Protocols:
         "candidate_id:string term:uint last_index:uint last_term:uint",
         "term:uint granted:bool",
     )
-    #: Our own: a RequestVote that identifies the candidate, like CAPABILITIES, and has the reason for the election; or
-    #: a pre-vote. zmq-raft ignores the last frames. For zmq-raft, a pre-vote is a RequestVote of term 0: it refuses,
-    #: states its term, and leaves out the last frame of the reply.
+    #: Extension: a pre-vote, or a RequestVote with the candidate's run id and the election reason. zmq-raft ignores the
+    #: extra frames, and sees a pre-vote as a RequestVote of term 0: it responds with its term and a rejection, without
+    #: ``would_grant``.
     PRE_VOTE: Final = FramesProtocol(
         "PreVote",
         constants.REQUEST_VOTE,
@@ -124,7 +128,7 @@ class Protocols:
         "leader_id:string term:uint previous_index:uint previous_term:uint commit_index:uint entries:entry*",
         "term:uint success:bool conflict_index:uint? conflict_term:uint?",
     )
-    #: Our own: AppendEntries with a whole batch, as `packing.pack` returns it.
+    #: Extension: AppendEntries with a whole batch in two frames (see ``packing.pack``).
     PACKED_APPEND: Final = FramesProtocol(
         "PackedAppend",
         constants.PACKED_APPEND,
@@ -142,9 +146,9 @@ class Protocols:
         "RequestUpdate",
         constants.REQUEST_UPDATE,
         "data:bytes",
-        # The index once the update is committed and applied, or the leader's id. ABSENT means accepted, or refused for
-        # good. Our own: ``reason`` says why a leader accepts no updates now. The leader id is null then, so that
-        # clients of zmq-raft try again.
+        # The second field is the index of the applied update, or the leader's id. ABSENT means accepted if ``ok``, and
+        # permanently rejected otherwise. Extension: ``reason`` explains why a leader is temporarily rejecting updates.
+        # The leader id is then null, so that zmq-raft clients retry.
         "ok:bool index_or_leader_id:json? reason:string?",
     )
     CONFIG_UPDATE: Final = FramesProtocol(
@@ -153,7 +157,7 @@ class Protocols:
         "peers:json",
         "status:uint index_or_leader_id_or_error:json?",
     )
-    #: Our own: a consumer needs the entries after an index, or none any more. The reply is that to ConfigUpdate.
+    #: Extension: retain the entries after an index for a consumer, or remove the consumer. Responds like ConfigUpdate.
     CONSUMER_UPDATE: Final = FramesProtocol(
         "ConsumerUpdate",
         constants.CONSUMER_UPDATE,
@@ -167,8 +171,8 @@ class Protocols:
         # Depending on the status, the last frames are log entries (not validated yet) or one chunk of the snapshot.
         "status:uint leader_id_or_snapshot:json last_index:uint? entries_or_chunk:bytes*",
     )
-    #: Our own: RequestEntries from one of our clients that knows that the leader is ours. An offset of 0 counts as
-    #: missing. If the entries of the reply are packed, its json is true.
+    #: Extension: RequestEntries from a zmqraft client to a known zmqraft leader. An offset of 0 counts as missing. The
+    #: json field of the response is true if its entries are packed.
     REQUEST_PACKED_ENTRIES: Final = FramesProtocol(
         "RequestEntries",
         constants.REQUEST_ENTRIES,
@@ -181,9 +185,9 @@ class Protocols:
         "",
         "is_leader:bool leader_id:json peers:json",
     )
-    #: Our own: RequestConfig from one of our peers or clients. zmq-raft ignores the last frame of the request and
-    #: leaves out the added frames of the reply. These are the cluster id and, for a peer, the configuration as in
-    #: CONFIG entries, its index and the commit index.
+    #: Extension: RequestConfig from a zmqraft peer or client. zmq-raft ignores ``is_peer``, and omits the extra
+    #: response frames: the cluster id and, for a peer, the configuration as in CONFIG entries, its index, and the
+    #: commit index.
     REQUEST_CONFIGURATION: Final = FramesProtocol(
         "RequestConfig",
         constants.REQUEST_CONFIG,
@@ -198,9 +202,8 @@ class Protocols:
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint",
     )
-    #: Our own: RequestLogInfo from one of our clients. zmq-raft ignores the last frame of the request, and leaves out
-    #: the added ones of the reply: a map of the consumers and their indexes, and why the log cannot be compacted yet.
-    #: The latter is missing if the log can be compacted. A client's ``peer_id`` is empty.
+    #: Extension: RequestLogInfo from a zmqraft client, with an empty ``peer_id``. zmq-raft ignores that frame, and
+    #: omits the extra response frames: the index of each consumer, and what blocks compaction, if anything.
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
@@ -208,7 +211,7 @@ class Protocols:
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint consumers:json? waits_for:string?",
     )
-    #: Our own: RequestLogInfo from a peer, with the same request as above. The added frames are those of a `Report`.
+    #: Extension: RequestLogInfo from a zmqraft peer. The extra response frames are the fields of a ``Report``.
     POLL: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
@@ -228,39 +231,38 @@ class Protocols:
         "",
         "url:string",
     )
-    #: Our own: asks what a peer can do beyond zmq-raft, which does not answer. Clients send no arguments. Peers
-    #: identify themselves, and the reply identifies the other peer: by the run id, which is random for each process.
+    #: Extension: feature negotiation, which zmq-raft does not respond to. Clients send no arguments. Peers exchange
+    #: their run ids, which are random for each process.
     CAPABILITIES: Final = FramesProtocol(
         "Capabilities",
         constants.CAPABILITIES,
         "peer_id:string? run_id:bytes?",
-        # ``read_index`` says whether the peer answers READ_INDEX, too.
+        # ``read_index`` is true if the peer supports READ_INDEX.
         "append_size_max:uint read_index:bool? run_id:bytes?",
     )
-    #: Our own: a client asks for a read index. If the peer is not the leader, the index is null and the leader's id
-    #: follows.
+    #: Extension: ReadIndex (Raft thesis, §6.4). A peer that is not the leader responds with null and the leader's id.
     READ_INDEX: Final = FramesProtocol(
         "ReadIndex",
         constants.READ_INDEX,
         "",
         "index:nuint leader_id:json?",
     )
-    #: Our own: the parts of a snapshot that RequestEntries leaves out, with the names of `SnapshotContext`.
+    #: Extension: the snapshot metadata that RequestEntries omits. The fields are named as in `SnapshotContext`.
     SNAPSHOT_REQUESTS: Final = FramesProtocol(
         "SnapshotRequests",
         constants.SNAPSHOT_REQUESTS,
         "",
         "snapshot_index:uint requests_forgotten_until:uint request_ids:bytes removed:string*",
     )
-    #: Our own: a leader sends the commit index to one of our peers that has all entries up to there. No reply.
+    #: Extension: the leader's commit index, for a follower that has all entries up to it. No response.
     COMMIT_NOTICE: Final = FramesProtocol(
         "CommitNotice",
         constants.COMMIT_NOTICE,
         "leader_id:string term:uint commit_index:uint",
         "",
     )
-    #: Our own: InstallSnapshot whose bytes are ``context_size`` bytes of context and then the state machine's data.
-    #: ``removed`` are the ids of all peers that were ever removed.
+    #: Extension: InstallSnapshot whose content is ``context_size`` bytes of metadata followed by the state machine's
+    #: data. ``removed`` lists the ids of all peers that were ever removed.
     EXTENDED_INSTALL_SNAPSHOT: Final = FramesProtocol(
         "OwnInstallSnapshot",
         constants.EXTENDED_INSTALL_SNAPSHOT,
@@ -268,69 +270,69 @@ class Protocols:
         " chunk:bytes context_size:uint removed:string*",
         "term:uint byte_offset:uint?",
     )
-    #: Our own: a heartbeat of a leader that waits for a response. The follower returns the token.
+    #: Extension: a leader's heartbeat while a request is in flight. The follower echoes the token.
     PING: Final = FramesProtocol(
         "Ping",
         constants.PING,
         "leader_id:string term:uint token:uint",
         "term:uint token:uint",
     )
-    #: Our own: a part of the request with the id ``message_id``, whose frames and their lengths take ``size``
-    #: bytes. The response says how many have arrived. To the last part, the follower responds as to that request.
+    #: Extension: a fragment of the request ``message_id``, whose length-prefixed frames total ``size`` bytes. The
+    #: response has the number of bytes received. The last fragment gets the response to the request itself.
     FRAGMENT: Final = FramesProtocol(
         "Fragment",
         constants.FRAGMENT,
         "leader_id:string term:uint message_id:bytes offset:uint size:uint data:bytes",
         "term:uint message_id:bytes offset:uint",
     )
-    #: Our own: the response to any request of a zmqraft peer that was not handled. ``reason`` is a `Rejection`.
+    #: Extension: the response to any zmqraft peer's request that was not handled. ``reason`` is a ``Rejection``.
     REJECTION: Final = FramesProtocol(
         "Rejection",
         None,
         "",
         "marker:bytes reason:string responder_id:string",
     )
-    #: Our own: lets a peer bootstrap without the listed peers that do not respond. If it refuses, it says why.
+    #: Extension: force a peer to bootstrap without the listed peers that are unreachable.
     BOOTSTRAP: Final = FramesProtocol(
         "Bootstrap",
         constants.BOOTSTRAP,
         "",
         "ok:bool reason:string?",
     )
-    #: Our own: a leader hands over to ``target_id``, which has all its entries, for a reason that operators see. Other
-    #: peers may vote for it although they have just heard the leader. No reply.
+    #: Extension: the leader transfers leadership to ``target_id``, whose log is up to date. Other peers may vote for it
+    #: despite recent leader contact. ``reason`` is shown to operators. No response.
     TRANSFER_NOTICE: Final = FramesProtocol(
         "TransferNotice",
         constants.TRANSFER_NOTICE,
         "leader_id:string term:uint target_id:string reason:string",
         "",
     )
-    #: Our own: many updates of a client, packed by `packing.pack_updates`. The reply is that to RequestUpdate for the
-    #: last one, if all others are right before it in the log. Otherwise it is false, and the client sends them singly.
+    #: Extension: a batch of updates (see ``packing.pack_updates``). If they are consecutive in the log, the response is
+    #: that of RequestUpdate for the last one. Otherwise it is false, and the client resends them individually.
     #:
-    #: A follower passes on the updates of its program with its id. The reply has no frames and asks for more. The
-    #: follower finds committed updates in the log.
+    #: A follower forwards its local updates with its ``peer_id``. The empty response requests the next batch, and the
+    #: follower finds committed updates in its log.
     UPDATES: Final = FramesProtocol(
         "Updates",
         constants.UPDATES,
         "table:bytes data:bytes peer_id:string?",
         "ok:bool? index_or_leader_id:json?",
     )
-    #: Our own: tells the leader that a follower's disk is nearly full. No reply.
+    #: Extension: notifies the leader that a follower is low on disk space. No response.
     DISK_NOTICE: Final = FramesProtocol(
         "DiskNotice",
         constants.DISK_NOTICE,
         "peer_id:string",
         "",
     )
-    #: Our own: asks for what docs/monitoring.md, "Status", describes.
+    #: Extension: the status document described in docs/monitoring.md, "Status".
     PEER_STATUS: Final = FramesProtocol(
         "PeerStatus",
         constants.PEER_STATUS,
         "",
         "status:json",
     )
-    #: Published on the PUB socket. It has no type and no reply.
+    #: Published on the PUB socket. It has no type frame and no response.
     STATE_BROADCAST: Final = FramesProtocol(
         "StateBroadcast",
         None,

@@ -1,6 +1,6 @@
-"""Parses urls into one canonical form, ``tcp://host:port``, so that equal addresses compare equal.
+"""URL parsing. URLs are normalized to ``tcp://host:port``, so that equal addresses compare equal.
 
-The url of a peer that accepts only encrypted connections ends with its public key: ``tcp://host:port?key=...``.
+The URL of a peer that requires encryption ends with its public key: ``tcp://host:port?key=...``.
 """
 
 from __future__ import annotations
@@ -21,22 +21,28 @@ _HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\Z")
 _LOOKS_LIKE_IPV4 = re.compile(r"[0-9.]+\Z")
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _KEY = re.compile(r"key=([0-9a-fA-F]{64}|none)\Z")
-#: Instead of a key: programs with keys may connect to this url without encryption.
+#: In address of a key: allows processes with keys to connect to this URL without encryption.
 NO_KEY = "none"
 
 
 def parse_url(text: str) -> str:
-    """Return the canonical ``tcp://host:port`` for connecting, with the public key of the peer if ``text`` has it.
+    """Normalize a URL to connect to.
 
-    ``tcp://`` and the port are optional; the default port is 8047. The host is an IPv4 address, an IPv6 address in
-    brackets or a host name. Raises ConfigurationError, also for ``*``, ``0.0.0.0`` and ``[::]``, which are not
-    addresses of a single machine.
-    """
-    place, mark, option = str(text).partition("?")
+    Args:
+        text: ``[tcp://]host[:port][?key=...]``. The host is a name, an IPv4 address, or an IPv6 address in brackets.
+            The default port is 8047.
+
+    Returns:
+        The canonical ``tcp://host:port``, followed by the key if there is one.
+
+    Raises:
+        ConfigurationError: The URL is invalid, or its host is a wildcard (``*``, ``0.0.0.0`` or ``[::]``).
+    """  # noqa: DOC501
+    address, mark, option = str(text).partition("?")
     if mark and not _KEY.match(option):
         raise _error(text, "after the question mark, it must have key= and the 64 hexadecimal digits of a public key")
-    host, port = _parse_tcp(place if mark else text)
-    if _is_placeholder(host):
+    host, port = _parse_tcp(address if mark else text)
+    if host in (_WILDCARD, "0.0.0.0", "[::]"):
         raise _error(
             text, f"{host} means every address of this machine, so others cannot connect to it; name one address"
         )
@@ -44,22 +50,21 @@ def parse_url(text: str) -> str:
 
 
 def split_key(url: str) -> tuple[str, str]:
-    """Return a canonical url without its key, and the key: "" if there is none, or `NO_KEY`."""
-    place, _, option = url.partition("?")
-    return place, option.removeprefix("key=")
+    """Split a canonical URL into its address and its key, which may be "" or `NO_KEY`."""
+    address, _, option = url.partition("?")
+    return address, option.removeprefix("key=")
 
 
 def with_key(url: str, key: str) -> str:
-    """Return a canonical url with another key, or without one if that is empty."""
-    place, _ = split_key(url)
-    return f"{place}?key={key}" if key else place
+    """Replace the key of a canonical URL, or remove it if ``key`` is empty."""
+    address, _ = split_key(url)
+    return f"{address}?key={key}" if key else address
 
 
 def urls_with_keys(members: Iterable[tuple[str, str]], known: Mapping[str, str]) -> dict[str, str]:
-    """Return the urls by id at which a program reaches the members of a cluster.
+    """Return the URL to use for each member of a cluster, by id.
 
-    ``known`` are the urls that it was given. If they have keys, but the cluster knows only the url of a peer for
-    programs without keys, the program goes on with the one that it was given.
+    If the locally configured URLs in ``known`` have keys, they take precedence over unencrypted member URLs.
     """
     urls = dict(members)
     if any(split_key(url)[1] for url in known.values()):
@@ -70,16 +75,13 @@ def urls_with_keys(members: Iterable[tuple[str, str]], known: Mapping[str, str])
 
 
 def parse_bind_url(text: str) -> str:
-    """Return the canonical url for binding. Like `parse_url`, but ``*``, ``0.0.0.0`` and ``[::]`` are allowed."""
+    """Normalize a URL to bind to. Like `parse_url`, but allows ``*``, ``0.0.0.0`` and ``[::]``."""
     host, port = _parse_tcp(text)
     return f"{_SCHEME}{host}:{port}"
 
 
 def parse_host_port(text: str, rest: str, port_default: int) -> tuple[str, int]:
-    """Return the host and port in ``rest``, the part of the url ``text`` after its scheme.
-
-    Raises ConfigurationError.
-    """
+    """Parse ``rest``, the part of the URL ``text`` after its scheme. Raises ConfigurationError if it is invalid."""
     host, separator, port = _split(text, rest)
     if separator and not (_PORT.match(port) and 1 <= int(port) <= _PORT_MAX):
         raise _error(text, f"the port must be between 1 and {_PORT_MAX}, not {port!r}")
@@ -87,18 +89,18 @@ def parse_host_port(text: str, rest: str, port_default: int) -> tuple[str, int]:
 
 
 def host_and_port(url: str) -> tuple[str, int]:
-    """Return the host of a canonical url, without brackets, and its port."""
+    """Return the host of a canonical URL, without brackets, and its port."""
     host, _, port = split_key(url)[0].removeprefix(_SCHEME).rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def tcp_url(host: str, port: int) -> str:
-    """Return the url of a host name or a numeric address."""
+    """Return the URL for a host name or a numeric address."""
     return f"{_SCHEME}[{host}]:{port}" if ":" in host else f"{_SCHEME}{host}:{port}"
 
 
 def is_loopback(url: str) -> bool:
-    """Return whether only this machine can connect to a canonical url."""
+    """Return whether a canonical URL is a loopback address."""
     host, _ = host_and_port(url)
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -118,10 +120,10 @@ def _parse_tcp(text: str) -> tuple[str, int]:
 def _split(text: str, rest: str) -> tuple[str, str, str]:
     """Return the host (with its brackets), the separator and the port."""
     if rest.startswith("["):
-        host, bracket, behind = rest.partition("]")
-        if not bracket or (behind and not behind.startswith(":")):
+        host, bracket, suffix = rest.partition("]")
+        if not bracket or (suffix and not suffix.startswith(":")):
             raise _error(text, "write an IPv6 address as [address] or [address]:port")
-        return host + bracket, behind[:1], behind[1:]
+        return host + bracket, suffix[:1], suffix[1:]
     if rest.count(":") > 1:
         raise _error(text, "write an IPv6 address in brackets")
     return rest.partition(":")
@@ -139,10 +141,6 @@ def _canonical_host(text: str, host: str) -> str:
     if host != _WILDCARD and not _HOST_NAME.match(host):
         raise _error(text, f"{host!r} is not a valid host name" if host else "the host is missing")
     return host
-
-
-def _is_placeholder(host: str) -> bool:
-    return host in (_WILDCARD, "0.0.0.0", "[::]")
 
 
 def _error(text: str, reason: str) -> ConfigurationError:

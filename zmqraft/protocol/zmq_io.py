@@ -1,4 +1,4 @@
-"""Sends and receives whole multipart messages. Compiled or pure; see `zmqraft.protocol._zmq_io`."""
+"""Multipart send and receive: the compiled module, or its fallback `zmqraft.protocol._zmq_io`."""
 
 from __future__ import annotations
 

@@ -263,7 +263,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
     other_key = Keys(unknown).public
     reasons = {
         (with_key(peer.url, other_key), unknown): f"uses keys, but keeps closing handshakes for the key {other_key}",
-        (peer.url, unknown): f"does not accept the key of this program: add its public key, {other_key}",
+        (peer.url, unknown): f"does not accept the key of this process: add its public key, {other_key}",
         (peer.url, None): "accepts only encrypted connections: set keys to the path of a key file",
     }
     for (url, path), reason in reasons.items():
@@ -290,7 +290,7 @@ def test_rejects_all_without_authenticator(keys: Path) -> None:
     """By default, libzmq would accept every key."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         key = Keys(keys / "admin")
-        key.protect_listener(router)
+        key.secure_server(router)
         port = router.bind_to_random_port("tcp://127.0.0.1")
         with (
             ZmqRaftPeerClient(f"127.0.0.1:{port}?key={key.public}", keys=key, timeout=SILENCE_S) as client,

@@ -143,7 +143,7 @@ def _explain_silence(
             return reason
         message, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in _CONNECTION_FAILURES[connection])
         return Finding(connection, (peer_id,), message, remedy)
-    if isinstance(response.problem, Problem) and response.problem.failure.is_about_keys:
+    if isinstance(response.problem, Problem) and response.problem.failure.is_key_error:
         message, _, remedy = response.problem.partition(": ")
         return Finding("wrong key", (peer_id,), f"{peer_id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
     return None

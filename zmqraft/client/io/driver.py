@@ -329,7 +329,7 @@ class Driver(ABC):
             return None
         problem = dealer.explain(failure)
         never_responded = self._replied_at == -math.inf and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
-        if (failure.is_about_keys or never_responded) and (dealer.url, failure) not in self._reported:
+        if (failure.is_key_error or never_responded) and (dealer.url, failure) not in self._reported:
             self._reported.add((dealer.url, failure))
             _log.warning("%s", problem)
         return problem

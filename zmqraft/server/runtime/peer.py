@@ -21,7 +21,7 @@ from random import Random
 from typing import Any, TypeVar
 
 import zmqraft
-from zmqraft._accel import EXTENSIONS, PURE_REASON, REFUSED
+from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, SnapshotBase, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL
@@ -67,7 +67,7 @@ _Result = TypeVar("_Result")
 @functools.cache
 def _warn_if_pure_python() -> None:
     """Warn once if the compiled modules are missing, unless they were disabled explicitly."""
-    if not (EXTENSIONS or REFUSED):
+    if not (EXTENSIONS or EXTENSIONS_DISABLED):
         logger.warning(
             "zmqraft is running in pure Python, which is much slower: %s. Install a wheel for this platform, or "
             "install with a C compiler. If pure Python is intended, set ZMQRAFT_NO_EXTENSIONS=1.",

@@ -169,7 +169,7 @@ class BroadcastStateMachine(StateMachineBase):
         # No ZMQ_TCP_MAXRT: it would disconnect a subscriber that has merely paused reading.
         set_options(socket, KEEPALIVE)
         if self._access is not None:
-            self._access.keys.protect_listener(socket)
+            self._access.keys.secure_server(socket)
         for _ in bind(socket, self._bind, self._other_urls):
             self._resources.enter_context(limits.track_listener(socket, self.dropped))
         self._socket = socket

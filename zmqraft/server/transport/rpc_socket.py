@@ -101,7 +101,7 @@ class ZmqRpcSocket(Connection):
         self._down_since = min(self._down_since, now)
         if self.failure is not None:
             self._unanswered_since = math.inf
-            if self.failure.is_about_keys or now > self._down_since + _REPORT_AFTER_S:
+            if self.failure.is_key_error or now > self._down_since + _REPORT_AFTER_S:
                 self._report(self.failure)
         if self.state is not State.WAITING or self.socket is None:
             return None

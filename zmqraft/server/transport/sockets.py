@@ -162,7 +162,7 @@ class PeerSockets:
             plain_url = listen(plain_url, forwarded_to)
         if settings.keys is not None:
             # CURVE applies only to endpoints that are bound afterwards.
-            settings.keys.protect_listener(router)
+            settings.keys.secure_server(router)
             listen(settings.bind_url)
         if plain_url is not None and not is_loopback(plain_url):
             logger.warning(

@@ -11,12 +11,16 @@ from zmqraft.replicated.key_value import KeyValue
 
 
 class Color(Enum):
+    """Exercises enum encoding."""
+
     RED = 1
     BLUE = 2
 
 
 @dataclass(frozen=True)
 class Note:
+    """Exercises dataclass encoding."""
+
     text: str
     color: Color = Color.RED
 

@@ -14,6 +14,8 @@ from zmqraft.replicated.key_value import KeyValue
 
 
 class Color(Enum):
+    """Exercises enum encoding."""
+
     RED = 1
     BLUE = 2
     GREEN = 3
@@ -21,6 +23,8 @@ class Color(Enum):
 
 @dataclass(frozen=True)
 class Note:
+    """Exercises dataclass encoding."""
+
     text: str
     color: Color = Color.RED
     weight: int = 1
@@ -65,6 +69,8 @@ class Ledger(Replicated):
 
 
 class Counter(Replicated):
+    """An object that version 1 does not have."""
+
     def __init__(self) -> None:
         self.total = 0
 

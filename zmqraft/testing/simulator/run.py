@@ -94,9 +94,12 @@ class Workload:
     uses_fast_path: bool = True
 
 
+def _no_state(_: StateMachineBase) -> None:
+    """Make peers apply one entry at a time, so that `Applications` can compare their states."""
+
+
 _DEFAULT = Workload()
-#: Any ``state_of`` makes peers apply one entry at a time, so that `Applications` can compare their states.
-OBJECTS = Workload(command=random_update, state_of=lambda _: None, has_applications=True)
+OBJECTS = Workload(command=random_update, state_of=_no_state, has_applications=True)
 
 
 def run_seed(

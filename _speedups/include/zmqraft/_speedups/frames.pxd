@@ -27,7 +27,7 @@ cdef uint64_t load_uint(const uint8_t *source, Py_ssize_t size) noexcept nogil
 cdef void store_uint(uint8_t *target, uint64_t value, Py_ssize_t size) noexcept nogil
 
 cdef inline bint is_secret(bytes secret, const uint8_t *given, Py_ssize_t size) noexcept:
-    """Compare the secret with what was given, in a time that does not depend on how much of it is right."""
+    """Compare a received secret with the expected one in constant time."""
     cdef const uint8_t *own = <uint8_t *> PyBytes_AS_STRING(secret)
     cdef uint8_t difference = 0
     cdef Py_ssize_t position

@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 
 from zmqraft._speedups.frames cimport ENTRY_HEADER_SIZE, ENTRY_TERM_OFFSET, ENTRY_TYPE_MAX, ENTRY_TYPE_OFFSET
 
-# What is wrong with an entry.
+# The result of validating an entry.
 cdef enum EntryFault:
     ENTRY_GOOD = 0
     ENTRY_TOO_SHORT = 1
@@ -28,7 +28,7 @@ cdef class EntryBatch:
     cdef readonly long long first_index
     cdef Py_ssize_t count
     cdef const unsigned char *start
-    cdef const uint64_t *offsets  # count + 1 offsets, rising
+    cdef const uint64_t *offsets  # count + 1 offsets, increasing
     cdef object owner  # keeps `start` and `offsets` alive
     cdef tuple scanned  # None until `scan`
 
@@ -58,7 +58,7 @@ cdef class BatchBuilder:
     cdef str term_goes_back(self, term)
 
     cdef Py_ssize_t used(self) noexcept
-    # Makes room for an entry of that size, and returns where to write it. The entry counts after `commit`. Raises
+    # Reserves space for an entry of that size, and returns where to write it. The entry counts after `commit`. Raises
     # MemoryError.
     cdef unsigned char *reserve(self, Py_ssize_t size) except NULL
     cdef void commit(self, Py_ssize_t size, uint64_t term) noexcept

@@ -34,8 +34,8 @@ cdef int receive_next(void *socket, zmqraft_msg_t *message) except -1
 # Skips the rest of a message that has begun, but at most `budget` frames, and lowers `budget` by their number. Returns
 # 1 if the next frame begins another message. Raises ZMQError.
 cdef int skip_rest(void *socket, Py_ssize_t *budget) except -1
-# Sends a frame. Returns 1, or 0 if there is no room for the message, which can happen only at its first frame. Raises
+# Sends a frame. Returns 1, or 0 if the send would block, which can happen only at its first frame. Raises
 # ZMQError.
 cdef int send_frame(void *socket, const void *data, size_t size, bint more) except -1
-# Cuts a maximum count to a range that no real count exceeds. Raises TypeError.
+# Clamps a maximum count to a range that no real count exceeds. Raises TypeError.
 cdef Py_ssize_t clipped_count(count_max) except? -2
