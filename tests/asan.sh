@@ -6,8 +6,8 @@
 #   tests/asan.sh [arguments for pytest]         PYTHON chooses the interpreter
 #
 # The modules are built without optimization (ZMQRAFT_DEBUG). The script checks that they are instrumented, and that
-# Python loads them. PYTHONMALLOC=malloc gives every object its own memory. In Python's pools, objects are adjacent, so
-# reading beyond the end of one would not be noticed.
+# Python loads them. PYTHONMALLOC=malloc allocates each object separately. In Python's pools, objects are adjacent, so
+# out-of-bounds reads would go undetected.
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -18,7 +18,7 @@ unset ZMQRAFT_NO_EXTENSIONS
 
 libasan=$(gcc -print-file-name=libasan.so)
 # If there is no such file, gcc prints only the name.
-[ -e "$libasan" ] || { echo "asan.sh: no libasan.so beside gcc: install it" >&2; exit 1; }
+[ -e "$libasan" ] || { echo "asan.sh: no libasan.so for gcc: install it" >&2; exit 1; }
 
 mkdir "$work/tree"
 tar -C "$root" --exclude=./.git --exclude=./.venv --exclude=./build --exclude=./dist --exclude='*.so' \

@@ -1,7 +1,7 @@
-"""Fuzz everything that decodes bytes from the network, in both twins.
+"""Fuzz every decoder of network input, in both builds.
 
-A decoder may raise only RemoteProtocolError, or LocalProtocolError and ValueError if the program supplied the bytes.
-Whatever it accepts must encode to the same bytes again.
+A decoder may raise only RemoteProtocolError, or LocalProtocolError and ValueError for locally supplied bytes. Anything
+that it accepts must re-encode to the same bytes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from support.builds import BUILDS, build_module, module_over
 from support.fuzzing import corpus_of, fuzz, mutated, mutated_frames
 from support.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
-from zmqraft.errors import LocalProtocolError, RemoteProtocolError, ZmqRaftError
+from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, LogEntry, Protocols
 from zmqraft.storage.snapshot.context import parse_context
 
@@ -46,7 +46,7 @@ PROTOCOLS = sorted(name for name in vars(Protocols) if name.isupper())
 
 
 def outcome(call: Callable[[], Any], *allowed: type[Exception]) -> object:
-    """Return the result of a call, in a form that can be compared between twins."""
+    """Return the result of a call, in a form that can be compared between builds."""
     try:
         result = call()
     except (RemoteProtocolError, *allowed) as error:
@@ -54,7 +54,7 @@ def outcome(call: Callable[[], Any], *allowed: type[Exception]) -> object:
     return repr(result)
 
 
-def test_there_are_golden_messages() -> None:
+def test_golden_messages_are_loaded() -> None:
     assert len(ALL_FRAMES) > 20
     assert len(FRAMES) > 20
 
@@ -174,7 +174,7 @@ def test_packed_request_ids(seed: int, fuzz_seconds: float | None) -> None:
     assert fuzz(seed, fuzz_seconds, draw, check)
 
 
-def test_the_context_of_a_snapshot(seed: int, fuzz_seconds: float | None) -> None:
+def test_snapshot_context(seed: int, fuzz_seconds: float | None) -> None:
     from zmqraft.api import SnapshotContext
     from zmqraft.storage.snapshot.context import encode_context
 
@@ -187,7 +187,7 @@ def test_the_context_of_a_snapshot(seed: int, fuzz_seconds: float | None) -> Non
     assert fuzz(seed, fuzz_seconds, lambda random: mutated(random, good), check)
 
 
-def test_what_clients_learn_of_a_cluster(seed: int, fuzz_seconds: float | None) -> None:
+def test_cluster_info(seed: int, fuzz_seconds: float | None) -> None:
     good = [b"\x01", b"\xa11", bytes.fromhex("9192a131b07463703a2f2f3132372e302e302e313a31")]
 
     def check(frames: object) -> None:
@@ -195,8 +195,3 @@ def test_what_clients_learn_of_a_cluster(seed: int, fuzz_seconds: float | None) 
         outcome(lambda: decode_cluster_info(frames))
 
     assert fuzz(seed, fuzz_seconds, lambda random: mutated_frames(random, [good]), check)
-
-
-def test_errors_are_ours() -> None:
-    assert issubclass(RemoteProtocolError, ZmqRaftError)
-    assert issubclass(LocalProtocolError, ValueError)

@@ -42,12 +42,12 @@ class Cluster(SimulatedCluster):
         self.run_until(lambda: self.client.is_idle, timeout, "the write")
 
     def settle(self) -> list[SimulatedPeer]:
-        """Wait for equal logs. Return the peers, the leader first."""
+        """Wait for the logs to converge. Return the peers, leader first."""
         self.run_until(lambda: self.leader() and self.invariants.logs_are_equal(self.ids), 20.0)
         return sorted(self.alive, key=lambda peer: peer.role != "leader")
 
     def leader_changes(self) -> list[int]:
-        """Count, for each peer, how often it has lost or found a leader."""
+        """Return the number of leader changes that each peer has seen."""
         return [len(peer.running.counters.leaders) for peer in self.alive]
 
 
@@ -55,7 +55,7 @@ class Cluster(SimulatedCluster):
     ("megabits", "size", "round_trip"),
     [(100, 7_000_000, 0.001), (20, 3_000_000, 0.001), (1, 300_000, 0.001), (100, 7_000_000, 0.15)],
 )
-def test_a_large_entry_crosses_a_slow_link_once(megabits: int, size: int, round_trip: float) -> None:
+def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round_trip: float) -> None:
     cluster = Cluster(round_trip=round_trip)
     leader, *_ = cluster.settle()
     cluster.network.bandwidth = dict.fromkeys(cluster.ids, megabits * 1e6 / 8)
@@ -68,7 +68,7 @@ def test_a_large_entry_crosses_a_slow_link_once(megabits: int, size: int, round_
 
 @pytest.mark.parametrize("compacts", [False, True], ids=["entry", "snapshot"])
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["restarted", "wiped"])
-def test_a_peer_catches_up_over_a_slow_link(compacts: bool, is_wiped: bool) -> None:
+def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     cluster, size = Cluster(), 4_000_000
     leader, behind, _ = cluster.settle()
     (cluster.wipe if is_wiped else cluster.kill)(behind.id)
@@ -88,7 +88,7 @@ def test_a_peer_catches_up_over_a_slow_link(compacts: bool, is_wiped: bool) -> N
 
 @pytest.mark.parametrize("round_trip", [0.07, 0.15, 0.4])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_long_link_has_a_stable_leader_and_fails_over(round_trip: float, seed: int) -> None:
+def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: int) -> None:
     cluster = Cluster(seed=seed, round_trip=round_trip)
     leader, *_ = cluster.settle()
     before = cluster.leader_changes()
@@ -101,8 +101,8 @@ def test_a_long_link_has_a_stable_leader_and_fails_over(round_trip: float, seed:
     cluster.write()
 
 
-def test_half_open_connections_are_replaced_without_the_kernel() -> None:
-    """Behind a proxy, TCP keepalive notices nothing."""
+def test_replaces_half_open_connections_without_keepalive() -> None:
+    """Behind a proxy, TCP keepalive cannot detect a half-open connection."""
     cluster = Cluster()
     leader, follower, _ = cluster.settle()
     cluster.network.forget(follower.id, None)
@@ -114,11 +114,11 @@ def test_half_open_connections_are_replaced_without_the_kernel() -> None:
     cluster.run_until(cluster.leader, 3.5)
 
 
-def test_one_follower_never_counts_as_two(caplog: pytest.LogCaptureFixture) -> None:
+def test_misrouted_follower_is_not_counted_twice(caplog: pytest.LogCaptureFixture) -> None:
     cluster = Cluster(5)
     leader, x, y, *rest = cluster.settle()
     cluster.network.misrouted[leader.id, y.id] = x.id
-    cluster.network.close(leader.id, y.id)  # The leader is not told.
+    cluster.network.close(leader.id, y.id)  # The leader is not notified.
     cluster.write()
     cluster.run(1.0)
     assert leader.running.status(leader.now())["rejections"] == {y.id: {"reason": "wrong peer", "by": x.id}}
@@ -129,7 +129,7 @@ def test_one_follower_never_counts_as_two(caplog: pytest.LogCaptureFixture) -> N
     assert leader.running.raft.commit_index < len(cluster.invariants.committed)
 
 
-def test_a_misrouted_link_heals_when_the_name_is_right_again() -> None:
+def test_misrouted_link_recovers_after_dns_fix() -> None:
     cluster = Cluster()
     leader, x, y = cluster.settle()
     cluster.network.misrouted[leader.id, y.id] = x.id

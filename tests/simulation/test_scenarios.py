@@ -17,7 +17,7 @@ from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
 class Scenario:
-    """A running cluster with one client, which acts only when told."""
+    """A running cluster with one manually driven client."""
 
     def __init__(self, size: int = 3, seed: int = 1, **options: object) -> None:
         self.cluster = SimulatedCluster(size, seed, **options)  # type: ignore[arg-type]
@@ -32,7 +32,7 @@ class Scenario:
         return leader
 
     def update(self, count: int = 1) -> None:
-        """Make updates one after another, and wait until each is acknowledged."""
+        """Send updates sequentially, and wait for each acknowledgement."""
         for _ in range(count):
             before = len(self.client.acknowledged)
             self.client.update()
@@ -43,12 +43,9 @@ class Scenario:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("background", [False, True], ids=["in turn", "in background"])
-def test_what_is_acknowledged_outlives_a_power_cut_of_all(size: int, background: bool) -> None:
-    """Power fails on all machines again and again, right after an acknowledgement.
-
-    See docs/faults.md, rows 3, 19 and 21.
-    """
+@pytest.mark.parametrize("background", [False, True], ids=["inline", "background"])
+def test_acknowledged_updates_survive_cluster_power_cut(size: int, background: bool) -> None:
+    """All machines repeatedly lose power right after an acknowledgement (docs/faults.md, rows 3, 19 and 21)."""
     scenario = Scenario(size, syncs_in_background=background)
     for _ in range(10):
         scenario.update(3)
@@ -62,8 +59,8 @@ def test_what_is_acknowledged_outlives_a_power_cut_of_all(size: int, background:
             assert log[index - 1].request_id == request_id
 
 
-def test_a_data_directory_that_was_never_synced_survives_a_power_cut() -> None:
-    """An operator has made the directory, or a first start that ended before its sync."""
+def test_unsynced_data_directory_survives_power_cut() -> None:
+    """The directory was created by an operator, or by a first start that crashed before syncing it."""
     disk = SimulatedDisk()
     disk.mkdir("/data")
     disk.mkdir("/data/a")
@@ -71,8 +68,8 @@ def test_a_data_directory_that_was_never_synced_survives_a_power_cut() -> None:
     assert RaftPersistence.open("/data/a/raft.pers", peer_id="a", cluster=b"", fs=disk.crash()).voted_for == "b"
 
 
-def test_a_failed_sync_stops_the_peer() -> None:
-    """The sync is not repeated, and it acknowledges nothing (docs/faults.md, rows 45 and W13 to W15)."""
+def test_failed_sync_stops_peer() -> None:
+    """The sync is not retried, and nothing is acknowledged (docs/faults.md, rows 45 and W13 to W15)."""
     scenario = Scenario()
     leader = scenario.leader()
     scenario.update()
@@ -85,7 +82,7 @@ def test_a_failed_sync_stops_the_peer() -> None:
     assert peer_id == leader.id
     assert isinstance(failure, StorageFailedError)
     assert leader.disk.syncs_to_fail == 0
-    # The others continue. The failed peer starts again from what is really on its disk.
+    # The others continue. The failed peer restarts from the actual content of its disk.
     scenario.cluster.run_until(lambda: len(scenario.client.acknowledged) == 2)
     scenario.cluster.start(leader.id)
     scenario.cluster.run_until(scenario.all_applied)
@@ -93,8 +90,8 @@ def test_a_failed_sync_stops_the_peer() -> None:
 
 @pytest.mark.parametrize("slow", ["123", "12", "1"])
 @pytest.mark.parametrize("sync_s", [0.3, 1.0])
-def test_slow_disks_slow_a_cluster_down_and_cost_it_no_leader(slow: str, sync_s: float) -> None:
-    """They may be slow from the start, or only for a while."""
+def test_slow_disks_do_not_trigger_elections(slow: str, sync_s: float) -> None:
+    """Disks may be slow from the start, or become slow later."""
     scenario = Scenario()
 
     def slow_down() -> None:
@@ -117,11 +114,8 @@ def test_slow_disks_slow_a_cluster_down_and_cost_it_no_leader(slow: str, sync_s:
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-def test_a_full_disk_stops_a_peer_and_not_the_cluster(who: str) -> None:
-    """A peer with a full disk does not lead, and is not elected again and again. Once it has space, it works as before.
-
-    See docs/faults.md, rows 47 and 48.
-    """
+def test_full_disk_stops_only_affected_peer(who: str) -> None:
+    """The peer is not re-elected repeatedly, and recovers once it has space (docs/faults.md, rows 47 and 48)."""
     scenario = Scenario()
     leader = scenario.leader()
     victim = leader if who == "leader" else next(p for p in scenario.cluster.peers.values() if p is not leader)
@@ -140,7 +134,7 @@ def test_a_full_disk_stops_a_peer_and_not_the_cluster(who: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_entries_in_a_new_file_outlive_a_power_cut(seed: int) -> None:
+def test_entries_in_new_file_survive_power_cut(seed: int) -> None:
     """The name of a new index file is durable before an entry in it is acknowledged.
 
     See docs/faults.md, rows 27 and W20.
@@ -153,8 +147,8 @@ def test_entries_in_a_new_file_outlive_a_power_cut(seed: int) -> None:
     assert len(scenario.client.acknowledged) == 30
 
 
-def test_a_truncation_outlives_a_power_cut() -> None:
-    """Entries that a leader has replaced must not return after its own (docs/faults.md, row 23)."""
+def test_truncation_survives_power_cut() -> None:
+    """Overwritten entries must not reappear after a crash (docs/faults.md, row 23)."""
     for seed in range(20):
         disk = SimulatedDisk()
         log = FileLog.open("/data/log", "/data/snap", capacity=4, allocation_size=4096, fs=disk)
@@ -168,8 +162,8 @@ def test_a_truncation_outlives_a_power_cut() -> None:
         log.close()
 
 
-def test_a_snapshot_is_installed_in_the_middle_of_everything() -> None:
-    """A follower gets a snapshot of compacted entries, and power fails at each step (docs/faults.md, rows 22 to 25)."""
+def test_power_cut_during_snapshot_installation() -> None:
+    """Power fails at each step of a follower's snapshot installation (docs/faults.md, rows 22 to 25)."""
     for cut_after in range(0, 40, 3):
         scenario = Scenario(3, peer_msg_data_size=64)
         cluster = scenario.cluster
@@ -192,7 +186,7 @@ def test_a_snapshot_is_installed_in_the_middle_of_everything() -> None:
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-def test_a_power_cut_at_each_step_of_a_change(who: str) -> None:
+def test_power_cut_during_membership_change(who: str) -> None:
     """The peer always starts, whichever of the log and the state file is ahead (docs/faults.md, row W8)."""
     cut = 0
     # The seed decides which unsynced writes survive.
@@ -219,25 +213,25 @@ def test_a_power_cut_at_each_step_of_a_change(who: str) -> None:
     assert cut >= 24
 
 
-def test_a_compaction_does_not_make_up_a_configuration() -> None:
-    """A peer has missed a membership change and got a snapshot without a configuration.
+def test_compaction_preserves_unknown_configuration() -> None:
+    """A peer misses a membership change, and installs a snapshot without a configuration.
 
-    After it has compacted its log and restarted, it must still know that its own configuration may be outdated. Found
-    by seed 2831. See docs/faults.md, rows 25 and W6.
+    After compaction and a restart, it must still treat its configuration as possibly stale. Found by seed 2831. See
+    docs/faults.md, rows 25 and W6.
     """
     scenario = Scenario()
     cluster = scenario.cluster
     leader = scenario.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
 
-    def as_foreign(is_reply: bool, source: str, target: str, frames: list[bytes]) -> bool:
+    def as_zmq_raft(is_reply: bool, source: str, target: str, frames: list[bytes]) -> bool:
         """Simulate zmq-raft: drop Capabilities, and the configuration that comes with a snapshot."""
         if frames[1] == INSTALL_SNAPSHOT:
             del frames[10:]
         return is_reply or frames[1] != CAPABILITIES
 
     cluster.run_until(lambda: behind.running.raft.is_admitted)
-    cluster.network.filter = as_foreign
+    cluster.network.filter = as_zmq_raft
     cluster.network.routing_id = lambda source, target: None
     cluster.power_cut(behind.id)
     for new in ("4", "5"):
@@ -266,8 +260,8 @@ def test_a_compaction_does_not_make_up_a_configuration() -> None:
     assert not behind.running.raft.is_configuration_known
 
 
-def test_a_disk_that_lost_what_was_durable_is_found_out() -> None:
-    """The simulator notices a machine that comes back with an empty disk, although its peer cannot."""
+def test_detects_loss_of_durable_entries() -> None:
+    """The simulator detects a restart with an empty disk, even if the peer cannot."""
     scenario = Scenario()
     scenario.update(3)
     scenario.cluster.run_until(scenario.all_applied)
@@ -277,11 +271,11 @@ def test_a_disk_that_lost_what_was_durable_is_found_out() -> None:
         scenario.cluster.start("1")
 
 
-class TestPagesThatAFailedSyncHasDropped:
+class TestDroppedPages:
     """After a failed sync, the kernel marks the pages as clean (docs/faults.md, rows 45 and W15).
 
-    They can still be read, but no later sync writes them. So a peer that starts must write everything again on which it
-    relies. Otherwise, a power failure would take away what the peer has acknowledged.
+    They remain readable, but are never written back. So a starting peer must rewrite everything that it relies on, or a
+    power failure could lose acknowledged data.
     """
 
     @staticmethod
@@ -290,7 +284,7 @@ class TestPagesThatAFailedSyncHasDropped:
         disk.drops_pages = True
         return disk
 
-    def test_a_vote(self) -> None:
+    def test_vote_is_rewritten_on_open(self) -> None:
         disk = self.disk()
 
         def opened() -> RaftPersistence:

@@ -1,4 +1,4 @@
-"""The simulator can replay a run, finds known bugs, and finds none in new seeds."""
+"""The simulator is deterministic, detects known bugs, and finds none with fresh seeds."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str
 
 
 @pytest.mark.parametrize("options", [[], ["--objects"]], ids=["log", "objects"])
-def test_a_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
-    """The result is the same for every seed of Python's hashes, with and without short turns, and for both builds."""
+def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
+    """Traces do not depend on the hash seed, the fast path, or the build."""
     first = hashes(12, tmp_path, *options, PYTHONHASHSEED="1")
     assert len(first.splitlines()) == 12
     assert len({line.split()[1] for line in first.splitlines()}) == 12
@@ -91,7 +91,7 @@ def test_a_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("workload", "kinds"), [(Workload(), KINDS), (OBJECTS, APPLICATION_KINDS)], ids=["log", "objects"]
 )
-def test_every_kind_of_fault_is_drawn_and_delivered(workload: Workload, kinds: Iterable[str]) -> None:
+def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str]) -> None:
     missing = set(kinds)
     for seed in range(1, 101):
         missing -= {kind for kind, count in run_seed(seed, workload=workload).counts.items() if count}
@@ -100,8 +100,8 @@ def test_every_kind_of_fault_is_drawn_and_delivered(workload: Workload, kinds: I
     assert not missing
 
 
-def test_a_fault_that_is_never_delivered_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here, the network loses no messages although it should. Without this check, the run would pass."""
+def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The network is patched to lose no messages. Without the delivery check, the run would pass."""
     seed = next(seed for seed in range(1, 100) if any(fault.kind == "loss" for fault in draw_faults(seed, 5.0)))
     monkeypatch.setattr(Network, "loss", property(lambda self: 0.0, lambda self, value: None), raising=False)
     result = run_seed(seed)
@@ -109,7 +109,7 @@ def test_a_fault_that_is_never_delivered_fails_the_run(monkeypatch: pytest.Monke
     assert "loss" in result.message
 
 
-def test_a_failing_run_is_shrunk_to_the_faults_that_matter() -> None:
+def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     result = first_seed(mutant, 200)
     assert result is not None
@@ -121,7 +121,7 @@ def test_a_failing_run_is_shrunk_to_the_faults_that_matter() -> None:
     assert shrunk.lines
 
 
-def test_the_command_says_what_failed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     found = first_seed(mutant, 200)
     assert found is not None
@@ -135,28 +135,28 @@ def test_the_command_says_what_failed(capsys: pytest.CaptureFixture[str], tmp_pa
     assert "AppendEntries" in trace.read_text(encoding="utf-8")
 
 
-def test_a_long_run_says_how_far_it_is(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0.0)
     assert command.main(["--seeds", "3"]) == 0
     assert capsys.readouterr().err.splitlines() == [f"{done} of 3 seeds, 0 violations" for done in range(3)]
 
 
 @pytest.mark.parametrize("options", [[], ["--objects"]], ids=["plain", "objects"])
-def test_several_processes_find_the_same(tmp_path: Path, options: list[str]) -> None:
+def test_parallel_jobs_give_same_hashes(tmp_path: Path, options: list[str]) -> None:
     hashes = [tmp_path / "one", tmp_path / "two"]
     for path, jobs in zip(hashes, ("1", "2"), strict=True):
         assert command.main([*options, "--seeds", "5", "--jobs", jobs, "--hashes", str(path)]) == 0
     assert hashes[0].read_text() == hashes[1].read_text() != ""
 
 
-# --- its parts ------------------------------------------------------------------------------------------------------
+# --- components -----------------------------------------------------------------------------------------------------
 
 
 class TestDisk:
-    """Synced data stays after a power failure. Of the rest, any part may remain."""
+    """Synced data survives a power cut. Any subset of the unsynced data may survive."""
 
     @staticmethod
-    def written(seed: int, *, sync: bool) -> tuple[SimulatedDisk, bytes]:
+    def written(seed: int, *, sync: bool) -> bytes:
         disk = SimulatedDisk()
         disk.mkdir("/d")
         disk.sync_directory("/")
@@ -168,24 +168,21 @@ class TestDisk:
         if sync:
             disk.fdatasync(handle)
         disk.power_cut(Random(seed))
-        handle = disk.open("/d/f")
-        return disk, disk.pread(handle, 4000, 0)
+        return disk.pread(disk.open("/d/f"), 4000, 0)
 
-    def test_what_is_synced_is_there(self) -> None:
+    def test_synced_data_survives(self) -> None:
         for seed in range(20):
-            assert self.written(seed, sync=True)[1] == b"a" * 700 + b"b" * 1500
+            assert self.written(seed, sync=True) == b"a" * 700 + b"b" * 1500
 
-    def test_each_dirty_sector_is_kept_or_lost_by_itself(self) -> None:
-        found = {self.written(seed, sync=False)[1] for seed in range(400)}
+    def test_dirty_sectors_are_lost_independently(self) -> None:
+        found = {self.written(seed, sync=False) for seed in range(400)}
         assert len(found) > 16
         for content in found:
             assert len(content) in (2000, 2200)
-            for offset, byte in enumerate(content[:700]):
-                assert byte == ord("a"), offset
-            for sector in range(2, 3):
-                assert len(set(content[sector * 512 : (sector + 1) * 512])) == 1
+            assert content[:700] == b"a" * 700
+            assert len(set(content[1024:1536])) == 1
 
-    def test_a_name_that_was_not_synced_may_be_gone(self) -> None:
+    def test_unsynced_directory_entry_may_be_lost(self) -> None:
         kinds = set()
         for seed in range(20):
             disk = SimulatedDisk()
@@ -195,7 +192,7 @@ class TestDisk:
             kinds.add(disk.kind("/f"))
         assert kinds == {None, "file"}
 
-    def test_the_power_goes_in_the_middle(self) -> None:
+    def test_cut_after_interrupts_call(self) -> None:
         disk = SimulatedDisk()
         handle = disk.open("/f", write=True, create=True)
         disk.cut_after = 1
@@ -203,7 +200,7 @@ class TestDisk:
         with pytest.raises(PowerCut):
             disk.fdatasync(handle)
 
-    def test_only_the_syncs_of_one_file_fail(self) -> None:
+    def test_sync_failure_targets_one_file(self) -> None:
         disk = SimulatedDisk()
         good, bad = (disk.open(path, write=True, create=True) for path in ("/log", "/raft.pers"))
         disk.syncs_to_fail, disk.failing = 1, "raft.pers"
@@ -215,7 +212,7 @@ class TestDisk:
         disk.fdatasync(bad)
         assert disk.failed_syncs == 1
 
-    def test_a_failed_sync_drops_pages_that_a_later_one_does_not_write(self) -> None:
+    def test_failed_sync_drops_dirty_pages(self) -> None:
         disk = SimulatedDisk()
         disk.drops_pages = True
         handle = disk.open("/f", write=True, create=True)
@@ -232,13 +229,13 @@ class TestDisk:
 
 
 def links_only(seed: int = 1) -> SimulatedCluster:
-    """Return a cluster whose links work although its two peers do not run."""
+    """Return a cluster of two stopped peers with a working network."""
     cluster = SimulatedCluster(2, seed)
     cluster.network.routing_id = lambda source, target: None
     return cluster
 
 
-def test_links_keep_the_order_within_a_connection() -> None:
+def test_connection_preserves_order() -> None:
     cluster = links_only(seed=3)
     network = cluster.network
     network.delay_max = 0.1
@@ -258,7 +255,7 @@ def test_links_keep_the_order_within_a_connection() -> None:
     assert arrived == [b"%02d" % number for number in range(len(arrived))]
 
 
-def test_a_cut_holds_messages_back_until_it_ends() -> None:
+def test_partition_stalls_messages_until_healed() -> None:
     cluster = links_only()
     arrived: list[bytes] = []
     cluster.network._on_request = lambda target, frames: arrived.append(frames[1])
@@ -271,7 +268,7 @@ def test_a_cut_holds_messages_back_until_it_ends() -> None:
     assert arrived == [b"x"]
 
 
-def test_a_slow_link_is_slow_one_way_and_keeps_the_order() -> None:
+def test_slow_link_is_directed_and_ordered() -> None:
     cluster = links_only()
     network = cluster.network
     arrived: list[tuple[str, bytes, float]] = []
@@ -285,8 +282,8 @@ def test_a_slow_link_is_slow_one_way_and_keeps_the_order() -> None:
     assert arrived == [("1", b"z", 0.0), ("2", b"x", 0.3), ("2", b"y", 0.3)]
 
 
-def test_a_power_cut_waits_for_its_occasion() -> None:
-    """The power cut waits for the moment that its number selects. In this cluster, there are only elections."""
+def test_power_cut_waits_for_operation() -> None:
+    """Each fault waits for the operation that its number selects. This cluster only has elections."""
     cluster = SimulatedCluster(3)
     faults = Faults(cluster, [Fault("power cut in the middle", 0.0, 0.1, 0.0, number) for number in range(30)])
     cluster.start()
@@ -298,8 +295,8 @@ def test_a_power_cut_waits_for_its_occasion() -> None:
     assert faults.undelivered == []
 
 
-def test_a_peer_opens_what_a_crash_of_zmq_raft_has_left(caplog: pytest.LogCaptureFixture) -> None:
-    """The crash leaves a file with half a header, or entries without data. After the restart, both are gone."""
+def test_recovers_from_zmq_raft_crash(caplog: pytest.LogCaptureFixture) -> None:
+    """The crash leaves a partial file header, or entries without data. Recovery removes both."""
     cluster = SimulatedCluster(1, index_file_capacity=4)
     peer = cluster.peers["1"]
     faults = Faults(cluster, [Fault("foreign crash", 0.5 * number, 0.1, 0.0, number) for number in range(1, 20)])
@@ -313,7 +310,7 @@ def test_a_peer_opens_what_a_crash_of_zmq_raft_has_left(caplog: pytest.LogCaptur
     assert peer.running.raft.log.last_index == len(cluster.invariants.logs["1"])
 
 
-def test_an_update_is_answered_where_it_was_asked_for_last() -> None:
+def test_response_must_go_to_latest_request() -> None:
     cluster = SimulatedCluster(1)
     peer = cluster.peers["1"]
     responses = ResponseTracker()
@@ -334,8 +331,8 @@ def test_an_update_is_answered_where_it_was_asked_for_last() -> None:
     responses.iteration_finished(peer)
 
 
-def test_a_snapshot_of_two_pieces_is_noticed() -> None:
-    """The replicas write the same state as different bytes, so a mixture of two snapshots is noticed."""
+def test_detects_mixed_snapshot() -> None:
+    """Replicas encode the same state as different bytes, so mixing their snapshots is detectable."""
     entries = [LogEntry(index, 1, EntryType.STATE, bytes(12), encode_command("put", "k", "v")) for index in (1, 2)]
     written = []
     for batches in ([entries], [entries[:1], entries[1:]]):
@@ -352,7 +349,7 @@ def test_a_snapshot_of_two_pieces_is_noticed() -> None:
         KeyValueMachine().restore(MemorySnapshot(2, 1, one[:half] + other[half:]))
 
 
-def test_without_a_majority_nothing_is_well() -> None:
+def test_liveness_check_fails_without_quorum() -> None:
     cluster = SimulatedCluster(3)
     cluster.start("1")
     with pytest.raises(Violation, match="liveness"):

@@ -1,4 +1,4 @@
-"""A user's state machine in the simulator, and the check that it is deterministic."""
+"""User-defined state machines in the simulator and the determinism check."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Words(StateMachineBase):
                 self.seen.add(entry.data)
 
 
-class FirstOfSet(Words):
+class UsesSetOrder(Words):
     """Depends on the order of a set, from the third word on."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class FirstOfSet(Words):
             self.chosen = next(iter(self.seen))
 
 
-class Clocked(Words):
+class UsesClock(Words):
     """Reads the clock for the fourth word."""
 
     def __init__(self) -> None:
@@ -61,21 +61,21 @@ class Clocked(Words):
             self.at = int(time.time())
 
 
-class Dicing(Words):
+class UsesRandom(Words):
     """Uses a random number for the second word."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.thrown = 0
+        self.number = 0
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         super().apply_entries(entries, term)
         if sum(self.counts.values()) == 2:
-            self.thrown = random.randrange(1 << 30)
+            self.number = random.randrange(1 << 30)
 
 
-class CountsBatches(Words):
-    """Depends on how the entries are divided into batches, and on the peer's term."""
+class UsesTerm(Words):
+    """Depends on the peer's current term."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,8 +92,8 @@ class Fails(Words):
             raise KeyError("bad")
 
 
-class AwaitedWords(AsyncStateMachineBase):
-    """Counts words, too."""
+class AsyncWords(AsyncStateMachineBase):
+    """The asyncio version of `Words`."""
 
     def __init__(self) -> None:
         self.words = Words()
@@ -103,7 +103,7 @@ class AwaitedWords(AsyncStateMachineBase):
         self.words.apply_entries(entries, term)
 
 
-class AwaitedFails(AwaitedWords):
+class AsyncFails(AsyncWords):
     def __init__(self) -> None:
         self.words = Fails()
 
@@ -111,27 +111,27 @@ class AwaitedFails(AwaitedWords):
 WORDS = [b"alpha", b"beta", b"gamma", b"delta", b"epsilon", b"alpha", b"zeta", b"eta", b"theta", b"iota"] * 3
 
 
-def test_a_deterministic_machine_passes(
+def test_deterministic_machine_passes(
     raft_determinism: Callable[[type[StateMachineBase], Iterable[bytes]], int],
 ) -> None:
     assert raft_determinism(Words, WORDS) == len(WORDS)
 
 
-@pytest.mark.parametrize(("machine", "first", "last"), [(FirstOfSet, 3, 30), (Clocked, 4, 4), (Dicing, 2, 2)])
-def test_the_index_at_which_replicas_part(machine: type[StateMachineBase], first: int, last: int) -> None:
+@pytest.mark.parametrize(("machine", "first", "last"), [(UsesSetOrder, 3, 30), (UsesClock, 4, 4), (UsesRandom, 2, 2)])
+def test_reports_index_of_divergence(machine: type[StateMachineBase], first: int, last: int) -> None:
     with pytest.raises(NotDeterministicError, match=f"{machine.__name__} is not deterministic") as raised:
         check_determinism(machine, WORDS, replicas=3)
     assert first <= raised.value.index <= last
     assert f"after entry {raised.value.index} " in str(raised.value)
 
 
-@pytest.mark.parametrize("machine", [Fails, AwaitedFails])
-def test_a_replica_that_fails_is_no_difference(machine: type[Fails | AwaitedFails]) -> None:
+@pytest.mark.parametrize("machine", [Fails, AsyncFails])
+def test_replica_failure_is_not_divergence(machine: type[Fails | AsyncFails]) -> None:
     with pytest.raises(RuntimeError, match="replica 1 failed after 1 entries"):
         check_determinism(machine, [b"good", b"bad"])
 
 
-def test_equal_states_look_the_same() -> None:
+def test_canonical_ignores_order() -> None:
     first, second = {b"a": {3, 1}, b"b": [1.5, None]}, {b"b": [1.5, None], b"a": {1, 3}}
     assert canonical(first) == canonical(second)
     assert canonical([1]) != canonical(["1"])
@@ -142,31 +142,29 @@ def word(chance: Random) -> bytes:
     return chance.choice(WORDS)
 
 
-def test_a_machine_in_the_simulator(raft_simulation: RaftSimulation) -> None:
+def test_simulates_custom_machine(raft_simulation: RaftSimulation) -> None:
     results = raft_simulation(Words, word, seeds=8)
     assert [result.violation for result in results] == [None] * 8
     assert sum(result.acknowledged for result in results) > 60
 
 
 @pytest.mark.parametrize(
-    ("machine", "counts"), [(Words, attrgetter("counts")), (AwaitedWords, attrgetter("words.counts"))]
+    ("machine", "counts"), [(Words, attrgetter("counts")), (AsyncWords, attrgetter("words.counts"))]
 )
-def test_a_machine_may_hand_out_its_live_state(
-    raft_simulation: RaftSimulation, machine: type[Words | AwaitedWords], counts: Callable[[Any], object]
+def test_state_of_may_return_mutable_state(
+    raft_simulation: RaftSimulation, machine: type[Words | AsyncWords], counts: Callable[[Any], object]
 ) -> None:
     (result,) = raft_simulation(machine, word, seeds=1, state_of=counts)
     assert result.acknowledged > 0
 
 
-@pytest.mark.parametrize("machine", [Fails, AwaitedFails])
-def test_a_machine_that_fails_in_the_simulator(
-    raft_simulation: RaftSimulation, machine: type[Fails | AwaitedFails]
-) -> None:
+@pytest.mark.parametrize("machine", [Fails, AsyncFails])
+def test_simulation_reports_machine_error(raft_simulation: RaftSimulation, machine: type[Fails | AsyncFails]) -> None:
     with pytest.raises(AssertionError, match="bad"):
         raft_simulation(machine, word, seeds=1)
 
 
-def test_a_machine_that_depends_on_its_peer_is_found(raft_simulation: RaftSimulation) -> None:
+def test_simulation_detects_divergence(raft_simulation: RaftSimulation) -> None:
     with pytest.raises(AssertionError, match=r"seed \d+: divergence: after entry \d+ ") as raised:
-        raft_simulation(CountsBatches, word, seeds=10)
+        raft_simulation(UsesTerm, word, seeds=10)
     assert "with these faults:" in str(raised.value)

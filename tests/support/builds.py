@@ -1,4 +1,4 @@
-"""Load the pure and the compiled twin of a module into one process."""
+"""Load a compiled module and its pure-Python fallback into the same process."""
 
 from __future__ import annotations
 
@@ -12,25 +12,14 @@ from unittest.mock import patch
 
 from zmqraft import _accel
 
-#: For each module, the dispatcher and its twins.
-_TWINS: Final = {
-    "frames": ("zmqraft.protocol.frames", "zmqraft.protocol._frames", "zmqraft._speedups.frames"),
-    "log_index": ("zmqraft.protocol.log_index", "zmqraft.protocol._log_index", "zmqraft._speedups.log_index"),
-    "request_index": (
-        "zmqraft.storage.request_index",
-        "zmqraft.storage._request_index",
-        "zmqraft._speedups.request_index",
-    ),
-    "checksums": ("zmqraft.storage.checksums", "zmqraft.storage._checksums", "zmqraft._speedups.checksums"),
-    "zmq_io": ("zmqraft.protocol.zmq_io", "zmqraft.protocol._zmq_io", "zmqraft._speedups.zmq_io"),
-    "commit_loop": (
-        "zmqraft.server.engine.clients.commit_loop",
-        "zmqraft.server.engine.clients._commit_loop",
-        "zmqraft._speedups.commit_loop",
-    ),
-    "fast_path": ("zmqraft.server.engine.fast_path", "zmqraft.server.engine._fast_path", "zmqraft._speedups.fast_path"),
+#: For each compiled module, the package of its dispatcher ``name`` and its fallback ``_name``.
+_PACKAGES: Final = {
+    **dict.fromkeys(("frames", "log_index", "zmq_io"), "zmqraft.protocol"),
+    **dict.fromkeys(("request_index", "checksums"), "zmqraft.storage"),
+    "commit_loop": "zmqraft.server.engine.clients",
+    "fast_path": "zmqraft.server.engine",
 }
-MODULES: Final = tuple(_TWINS)
+MODULES: Final = tuple(_PACKAGES)
 PURE: Final = "pure"
 COMPILED: Final = "compiled"
 #: The builds to test: only one with ZMQRAFT_NO_EXTENSIONS, or if nothing was compiled.
@@ -46,7 +35,7 @@ def build_name() -> str:
 
 def _is_stale() -> bool:
     """Return whether a source in the checkout is newer than its compiled module."""
-    compiled = [Path(str(build_module(name, COMPILED).__file__)) for name in _TWINS]
+    compiled = [Path(str(build_module(name, COMPILED).__file__)) for name in MODULES]
     sources = [path.with_name(f"{path.name.partition('.')[0]}.pyx") for path in compiled]
     return any(
         source.exists() and source.stat().st_mtime > path.stat().st_mtime
@@ -55,25 +44,24 @@ def _is_stale() -> bool:
 
 
 def build_module(name: str, build: str) -> ModuleType:
-    """Import the twin of a module: ``build_module("frames", PURE)``."""
-    _, pure, compiled = _TWINS[name]
-    return importlib.import_module(compiled if build == COMPILED else pure)
+    """Import one build of a module: ``build_module("frames", PURE)``."""
+    return importlib.import_module(f"zmqraft._speedups.{name}" if build == COMPILED else f"{_PACKAGES[name]}._{name}")
 
 
 def public_names(name: str) -> list[str]:
     """Return the names that the dispatcher of a module exports."""
-    return list(importlib.import_module(_TWINS[name][0]).__all__)
+    return list(importlib.import_module(f"{_PACKAGES[name]}.{name}").__all__)
 
 
 def module_over(module_name: str, names: str | tuple[str, ...], build: str) -> ModuleType:
-    """Import a second copy of a module, with these dispatchers replaced by one of their twins."""
+    """Import a second copy of a module, with the dispatchers ``names`` bound to one build."""
     spec = importlib.util.find_spec(module_name)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     with ExitStack() as patches:
         for name in (names,) if isinstance(names, str) else names:
-            dispatcher = importlib.import_module(_TWINS[name][0])
+            dispatcher = importlib.import_module(f"{_PACKAGES[name]}.{name}")
             chosen = build_module(name, build)
             replaced = {public: getattr(chosen, public) for public in dispatcher.__all__}
             patches.enter_context(patch.multiple(dispatcher, **replaced))

@@ -1,6 +1,6 @@
-"""A small fuzzer, which mutates valid inputs. A seed determines the mutations.
+"""A small, seeded mutation fuzzer.
 
-When it finds a bug, add the input to tests/fuzz/corpus, so that every run tries it.
+When it finds a bug, add the input to tests/fuzz/corpus as a regression test.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zmqraft.protocol import encode_uint
 __all__ = ["CORPUS", "corpus_of", "fuzz", "mutated", "mutated_frames"]
 
 CORPUS = Path(__file__).parent.parent / "fuzz" / "corpus"
-#: How many inputs to try for each target, unless an option sets the time.
+#: The number of inputs per target, unless a duration is given.
 _COUNT = 1500
 _INTERESTING = (
     b"",
@@ -35,7 +35,7 @@ _INTEGERS = (0, 1, 0x7F, 0x80, 0xFF, 0x7FFF, 0xFFFF, 0x7FFFFFFF, 0x80000000, 0xF
 
 
 def mutated(random: Random, content: bytes, others: Sequence[bytes] = ()) -> bytes:
-    """Change a few bits, bytes and integers. Remove pieces, repeat them, or copy them from another input."""
+    """Mutate a few bits, bytes and integers, and delete, duplicate or splice in ranges."""
     data = bytearray(content)
     for _ in range(random.choice((1, 1, 1, 2, 3, 8))):
         kind, at = random.randrange(8), random.randrange(len(data) + 1)
@@ -63,7 +63,7 @@ def mutated(random: Random, content: bytes, others: Sequence[bytes] = ()) -> byt
 
 
 def mutated_frames(random: Random, messages: Sequence[Sequence[bytes]]) -> list[bytes]:
-    """Return a message with changed, missing, repeated and foreign frames."""
+    """Return a message with mutated, missing, duplicated or spliced-in frames."""
     frames = list(random.choice(messages))
     for _ in range(random.choice((1, 1, 2, 4))):
         kind, at = random.randrange(6), random.randrange(len(frames) + 1)
@@ -81,7 +81,7 @@ def mutated_frames(random: Random, messages: Sequence[Sequence[bytes]]) -> list[
 
 
 def fuzz(seed: int, seconds: float | None, draw: Callable[[Random], object], check: Callable[[object], None]) -> int:
-    """Draw inputs and check them, for ``seconds`` or a fixed number of times. Return how many there were."""
+    """Generate and check inputs for ``seconds``, or a fixed number of them. Return the count."""
     count = 0
     end = None if seconds is None else time.monotonic() + seconds
     while count < _COUNT if end is None else time.monotonic() < end:

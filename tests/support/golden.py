@@ -19,7 +19,7 @@ def load(name: str) -> Any:
 
 
 def golden_value(value: Any) -> Any:
-    """Decode a value of frames.json, which stands for bytes or absent values with an object."""
+    """Decode a value of frames.json, where objects represent bytes and absent values."""
     if isinstance(value, dict) and value.keys() == {"bytes"}:
         return bytes.fromhex(value["bytes"])
     return ABSENT if value == {"absent": True} else value

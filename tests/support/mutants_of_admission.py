@@ -20,7 +20,7 @@ ADMISSION = (
         "a peer handles requests addressed to another peer",
         "51",
         lambda: without(Identities, "check"),
-        "simulation/test_links.py::test_one_follower_never_counts_as_two",
+        "simulation/test_links.py::test_misrouted_follower_is_not_counted_twice",
     ),
     Mutant(
         "admission: an empty peer is admitted at once",

@@ -196,7 +196,7 @@ SERVER = (
                 "        raise CorruptionError('config not appended to the log')\n",
             ),
         ),
-        (f"{_SCENARIOS}::test_a_power_cut_at_each_step_of_a_change", {"who": "leader"}),
+        (f"{_SCENARIOS}::test_power_cut_during_membership_change", {"who": "leader"}),
     ),
     # --- reads ---
     RareMutant(
@@ -231,7 +231,7 @@ SERVER = (
         "entries below an installed snapshot are applied",
         "22",
         changed(Engine, "_install", "self.submitted_index = snapshot.index", "pass"),
-        f"{_SCENARIOS}::test_a_snapshot_is_installed_in_the_middle_of_everything",
+        f"{_SCENARIOS}::test_power_cut_during_snapshot_installation",
     ),
     RareMutant(
         "a retransmitted snapshot chunk is written twice",

@@ -34,7 +34,7 @@ STORAGE = (
         "nothing is synced",
         "19, 21",
         lambda: without(IndexFile, "sync"),
-        (f"{_SCENARIOS}::test_what_is_acknowledged_outlives_a_power_cut_of_all", {"size": 3, "background": False}),
+        (f"{_SCENARIOS}::test_acknowledged_updates_survive_cluster_power_cut", {"size": 3, "background": False}),
     ),
     Mutant(
         "failed syncs are ignored",
@@ -45,7 +45,7 @@ STORAGE = (
             "self._fs.fdatasync(self.handle)",
             "try:\n        self._fs.fdatasync(self.handle)\n    except OSError:\n        pass",
         ),
-        f"{_SCENARIOS}::test_a_failed_sync_stops_the_peer",
+        f"{_SCENARIOS}::test_failed_sync_stops_peer",
     ),
     # Harmful only in combination with another bug.
     UnsimulatedMutant(
@@ -63,19 +63,19 @@ STORAGE = (
             changed(FileLog, "append", "raise\n", "pass\n"),
             changed(FileLog, "sync", "raise\n", "pass\n"),
         ),
-        (f"{_SCENARIOS}::test_a_full_disk_stops_a_peer_and_not_the_cluster", {"who": "follower"}),
+        (f"{_SCENARIOS}::test_full_disk_stops_only_affected_peer", {"who": "follower"}),
     ),
     Mutant(
         "the directory entry of a new file is not synced",
         "27, W20",
         changed(LogDirectory, "install_spare", "self.fs.sync_directory(directory)", "pass"),
-        (f"{_SCENARIOS}::test_entries_in_a_new_file_outlive_a_power_cut", {"seed": 0}),
+        (f"{_SCENARIOS}::test_entries_in_new_file_survive_power_cut", {"seed": 0}),
     ),
     RareMutant(
         "a truncation is not synced",
         "23",
         _truncation_is_not_synced,
-        f"{_SCENARIOS}::test_a_truncation_outlives_a_power_cut",
+        f"{_SCENARIOS}::test_truncation_survives_power_cut",
     ),
     Mutant(
         "an incomplete last file prevents startup",
@@ -110,6 +110,6 @@ STORAGE = (
         "a peer trusts the page cache after a failed sync",
         "W15",
         changed(FilePersistence, "_open", "if content and self._always_durable:", "if False:"),
-        f"{_SCENARIOS}::TestPagesThatAFailedSyncHasDropped::test_a_vote",
+        f"{_SCENARIOS}::TestDroppedPages::test_vote_is_rewritten_on_open",
     ),
 )

@@ -1,4 +1,4 @@
-"""Describe what a call did, so that twins can be compared."""
+"""Capture the result or exception of a call, for comparing builds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from zmqraft.errors import ProtocolError
 
-#: Errors that a caller's mistake may cause: protocol errors, values of the wrong type, and invalid positions.
+#: The errors that invalid arguments may cause.
 EXPECTED_ERRORS = (ProtocolError, TypeError, ValueError, IndexError)
 
 
@@ -16,7 +16,7 @@ def outcome(call: Callable[[], Any]) -> tuple[Any, ...]:
     try:
         result = call()
     except EXPECTED_ERRORS as error:
-        # Python's own texts about types differ between the twins.
+        # Python's own TypeError messages differ between the builds.
         return type(error), "" if type(error) is TypeError else str(error)
     return typed(result)
 

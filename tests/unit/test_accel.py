@@ -1,4 +1,4 @@
-"""Either all compiled modules are used or none, as the environment says at import. Each test starts a new process."""
+"""Environment variables select all compiled modules or none at import. Each test starts a new process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.builds import COMPILED
 from support.command import free_ports
 from support.process import run_python
 
-#: Prints which build was chosen, where the dispatchers' names come from, and which compiled modules are loaded.
+#: Prints the selected build, the module that provides the codecs, and the reason for a fallback.
 REPORT = """
 import sys
 from zmqraft import _accel
@@ -40,45 +40,44 @@ importlib.import_module = fail
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize("environment", [{}, {"ZMQRAFT_REQUIRE_EXTENSIONS": "1", "ZMQRAFT_NO_EXTENSIONS": "0"}])
-def test_compiled_where_it_is_built(tmp_path: Path, build: str, environment: dict[str, str]) -> None:
+def test_uses_compiled_modules_if_built(tmp_path: Path, build: str, environment: dict[str, str]) -> None:
     done = run_python(REPORT, tmp_path, **environment)
     assert done.stdout == "True|zmqraft._speedups.frames|\n", done.stderr
 
 
-def test_pure_when_asked_for(tmp_path: Path) -> None:
+def test_no_extensions_selects_fallback(tmp_path: Path) -> None:
     done = run_python(REPORT, tmp_path, ZMQRAFT_NO_EXTENSIONS="1")
     assert done.stdout == "False|zmqraft.protocol._frames|ZMQRAFT_NO_EXTENSIONS is set\n", done.stderr
 
 
-def test_pure_where_nothing_is_built(tmp_path: Path) -> None:
+def test_falls_back_if_not_built(tmp_path: Path) -> None:
     done = run_python(WITHOUT + REPORT, tmp_path)
     assert done.stdout.startswith("False|zmqraft.protocol._frames|a compiled module could not be loaded: "), done.stderr
 
 
-@pytest.mark.parametrize("asked_for", [False, True])
-def test_a_peer_says_once_that_it_is_slow(tmp_path: Path, asked_for: bool) -> None:
-    """A user who has asked for pure Python knows it."""
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_warns_once_about_implicit_fallback(tmp_path: Path, is_explicit: bool) -> None:
     peers = "".join(START_PEER.format(name=f"p{port}", port=port) for port in free_ports(2))
-    environment = {"ZMQRAFT_NO_EXTENSIONS": "1"} if asked_for else {}
+    environment = {"ZMQRAFT_NO_EXTENSIONS": "1"} if is_explicit else {}
     done = run_python(WITHOUT + peers, tmp_path, **environment)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("zmqraft is running in pure Python, which is much slower") == (0 if asked_for else 1)
+    assert done.stderr.count("zmqraft is running in pure Python, which is much slower") == (0 if is_explicit else 1)
 
 
-def test_an_error_where_nothing_is_built_but_required(tmp_path: Path) -> None:
+def test_require_extensions_fails_if_not_built(tmp_path: Path) -> None:
     done = run_python(WITHOUT + REPORT, tmp_path, ZMQRAFT_REQUIRE_EXTENSIONS="1")
     assert done.returncode == 1
     assert "ImportError: a compiled module could not be loaded: " in done.stderr
     assert "install a wheel for this platform, or a C compiler, or unset ZMQRAFT_REQUIRE_EXTENSIONS" in done.stderr
 
 
-def test_an_error_when_both_are_asked_for(tmp_path: Path) -> None:
+def test_rejects_conflicting_variables(tmp_path: Path) -> None:
     done = run_python(REPORT, tmp_path, ZMQRAFT_REQUIRE_EXTENSIONS="1", ZMQRAFT_NO_EXTENSIONS="1")
     assert done.returncode == 1
     assert "ImportError: ZMQRAFT_NO_EXTENSIONS and ZMQRAFT_REQUIRE_EXTENSIONS are both set" in done.stderr
 
 
-def test_only_an_import_error_selects_pure(tmp_path: Path) -> None:
+def test_only_import_error_triggers_fallback(tmp_path: Path) -> None:
     done = run_python(BROKEN + REPORT, tmp_path)
     assert done.returncode == 1
     assert "RuntimeError: broken" in done.stderr

@@ -1,4 +1,4 @@
-"""How values appear in error messages."""
+"""Formatting of values in error messages."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from zmqraft.errors import shown
 @pytest.mark.parametrize(
     "value", [None, 5, "text", b"bytes", [], [1, "x"], (), (1,), (1, 2), {}, {"a": [None], 2: b""}]
 )
-def test_short_values_are_shown_whole(value: Any) -> None:
+def test_short_values_are_not_truncated(value: Any) -> None:
     assert shown(value) == repr(value)
 
 
-def test_only_the_beginning_of_a_long_value_is_formatted() -> None:
+def test_formats_only_prefix_of_long_value() -> None:
     class Counted:
         calls = 0
 
@@ -32,7 +32,7 @@ def test_only_the_beginning_of_a_long_value_is_formatted() -> None:
     assert len(text) == 100
 
 
-def test_any_value_can_be_shown() -> None:
+def test_handles_deep_nesting_and_huge_integers() -> None:
     nested: Any = {}
     for _ in range(100_000):
         nested = [nested]

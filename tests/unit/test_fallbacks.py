@@ -1,4 +1,4 @@
-"""The compiled and the pure twin of every module have the same names, methods, signatures and docstrings."""
+"""Each compiled module has the same names, methods, signatures and docstrings as its pure-Python fallback."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
 
 SOURCES = Path(__file__).parents[2] / "_speedups"
-#: An object of each class, since attributes that a pure class sets in __init__ are not visible in the class.
+#: An instance of each class, because attributes set in a pure-Python __init__ are not visible on the class.
 MAKE: dict[str, Callable[[Any], Any]] = {
     "MessageCodec": lambda module: module.MessageCodec("name", ("type",), "b", 1, False, b"x"),
     "EntryBatch": lambda module: module.EntryBatch.empty(1),
@@ -25,7 +25,7 @@ MAKE: dict[str, Callable[[Any], Any]] = {
 }
 FUNCTIONS = [(module, name) for module in MODULES for name in public_names(module) if not name[0].isupper()]
 CLASSES = [(module, name) for module in MODULES for name in public_names(module) if name[0].isupper()]
-#: Special methods to compare. Others differ by themselves: a compiled class with one comparison has all of them.
+#: The special methods to compare. Others always differ: a compiled class with one comparison has all of them.
 SPECIAL = ["__len__", "__iter__", "__eq__", "__hash__", "__bool__", "__getitem__", "__contains__", "__call__"]
 
 
@@ -51,8 +51,8 @@ def constructor(module: str, name: str) -> list[tuple[str, str | None]]:
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize("module", MODULES)
-def test_the_same_names_are_defined(build: str, module: str) -> None:
-    """The helpers of a compiled twin have no names in Python."""
+def test_public_names_match(build: str, module: str) -> None:
+    """Internal helpers of a compiled module are not visible from Python."""
     defined = build_module(module, build)
     own = [name for name in public(defined) if getattr(getattr(defined, name), "__module__", "") == defined.__name__]
     assert sorted(own) == sorted(public_names(module))
@@ -61,7 +61,7 @@ def test_the_same_names_are_defined(build: str, module: str) -> None:
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), FUNCTIONS)
-def test_functions_have_the_same_signature(build: str, module: str, name: str) -> None:
+def test_function_signatures_match(build: str, module: str, name: str) -> None:
     pure, compiled = (getattr(build_module(module, which), name) for which in (PURE, build))
     assert signature(compiled) == signature(pure)
     assert inspect.getdoc(compiled) == inspect.getdoc(pure)
@@ -69,7 +69,7 @@ def test_functions_have_the_same_signature(build: str, module: str, name: str) -
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), CLASSES)
-def test_classes_have_the_same_methods(build: str, module: str, name: str) -> None:
+def test_class_methods_match(build: str, module: str, name: str) -> None:
     pure, compiled = (getattr(build_module(module, which), name) for which in (PURE, build))
     assert inspect.getdoc(compiled) == inspect.getdoc(pure)
     instances = [MAKE[name](build_module(module, which)) for which in (PURE, build)]
@@ -84,7 +84,7 @@ def test_classes_have_the_same_methods(build: str, module: str, name: str) -> No
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("module", "name"), CLASSES)
-def test_classes_are_made_alike(build: str, module: str, name: str) -> None:
+def test_constructor_signatures_match(build: str, module: str, name: str) -> None:
     made = inspect.signature(getattr(build_module(module, PURE), name)).parameters.values()
     expected = [(part.name, None if part.default is part.empty else repr(part.default)) for part in made]
     assert constructor(module, name) == expected

@@ -1,14 +1,12 @@
-"""Every module and public name has a docstring, and every ``__all__`` is right."""
+"""Every public name exists and has a docstring, including inherited methods, which ruff does not check."""
 
 from __future__ import annotations
 
-import ast
 import importlib
 import importlib.metadata
 import inspect
 import pkgutil
 from collections.abc import Iterator
-from pathlib import Path
 from types import ModuleType
 from typing import get_origin
 
@@ -26,7 +24,7 @@ MODULES = ["zmqraft"] + [
 
 
 def members(cls: type) -> Iterator[tuple[str, object]]:
-    """Yield the public methods and properties of a class, including those that it inherits from our classes."""
+    """Yield the public methods and properties of a class, including those that it inherits from zmqraft classes."""
     own = [base for base in cls.__mro__ if base.__module__.startswith("zmqraft")]
     for name, value in {name: value for base in reversed(own) for name, value in vars(base).items()}.items():
         if not name.startswith("_") and (inspect.isroutine(value) or isinstance(value, (property, classmethod))):
@@ -34,21 +32,10 @@ def members(cls: type) -> Iterator[tuple[str, object]]:
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_a_module_and_its_public_names(name: str) -> None:
-    """A module has a docstring, and its public names exist, are sorted, and have docstrings."""
+def test_public_names_have_docstrings(name: str) -> None:
     module = importlib.import_module(name)
-    source = Path(str(module.__file__)).read_text(encoding="utf-8")
-    assert not source.strip() or ast.get_docstring(ast.parse(source)), f"{name} has no docstring"
-    if names := list(getattr(module, "__all__", [])):
-        assert [missing for missing in names if not hasattr(module, missing)] == []
-        assert names == sorted(set(names), key=_isort_key)
-    else:
-        names = [each for each, value in vars(module).items() if each[0] != "_" and _module_of(value) == name]
-    assert without_docstrings(module, names) == []
-
-
-def _module_of(value: object) -> str | None:
-    return getattr(value, "__module__", None)
+    own = [each for each, value in vars(module).items() if each[0] != "_" and getattr(value, "__module__", "") == name]
+    assert without_docstrings(module, getattr(module, "__all__", own)) == []
 
 
 def without_docstrings(module: ModuleType, names: list[str]) -> list[str]:
@@ -66,13 +53,7 @@ def without_docstrings(module: ModuleType, names: list[str]) -> list[str]:
     return missing
 
 
-def _isort_key(name: str) -> tuple[int, str]:
-    """Sort names as ruff sorts ``__all__``: constants, then classes, then the others."""
-    kind = 0 if name.isupper() else 1 if name[:1].isupper() else 2
-    return kind, name
-
-
-def test_the_version_is_that_of_the_distribution() -> None:
+def test_version_matches_distribution() -> None:
     """Only an installed zmqraft has metadata to compare with. A checkout has none."""
     try:
         installed = importlib.metadata.version("zmqraft")

@@ -1,4 +1,4 @@
-"""Documented programs pass ``mypy --strict``, and type checkers find wrong calls of replicated objects."""
+"""The documented examples pass ``mypy --strict``, and type checkers detect invalid calls of replicated objects."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import zmqraft
 HERE = Path(__file__).parents[1]
 
 
-def test_programs_of_users_are_checked_strictly(tmp_path: Path) -> None:
+def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     pages = [HERE.parent / "README.md", *sorted((HERE.parent / "docs").glob("*.md"))]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     files = {path: path.read_text(encoding="utf-8") for path in sorted((HERE.parent / "examples").glob("*.py"))}
@@ -30,13 +30,13 @@ def test_programs_of_users_are_checked_strictly(tmp_path: Path) -> None:
     for number, source in enumerate(sorted(shown)):
         paths.append(tmp_path / f"example_{number}.py")
         paths[-1].write_text(source, encoding="utf-8")
-    # Another program on the same page imports this one.
+    # Another example on the same page imports this one.
     (tmp_path / "words.py").write_text(next(source for source in shown if "class Words" in source), encoding="utf-8")
     # Without "silent", mypy would report errors in a checkout too, but not in an installed package.
     options = ["--strict", "--follow-imports=silent", "--config-file=", f"--cache-dir={tmp_path / 'cache'}"]
     # APScheduler has no types.
     options.append("--disable-error-code=import-untyped")
-    # mypy finds an installed package by itself, and refuses to be given its path.
+    # mypy finds an installed package by itself, and rejects its path in MYPYPATH.
     root = str(Path(zmqraft.__file__).parents[1])
     path = {} if root in sysconfig.get_paths().values() else {"MYPYPATH": root}
     result = subprocess.run(
@@ -51,8 +51,8 @@ def test_programs_of_users_are_checked_strictly(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("node"), reason="pyright needs Node.js")
-def test_pyright_finds_the_same_errors(tmp_path: Path) -> None:
-    """It also reports each ``type: ignore`` that is not needed."""
+def test_pyright_reports_same_errors(tmp_path: Path) -> None:
+    """pyright also reports every unnecessary ``type: ignore``."""
     settings = {"extraPaths": [str(Path(zmqraft.__file__).parents[1])], "reportUnnecessaryTypeIgnoreComment": "error"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")
     shutil.copy(HERE / "support/typed_objects.py", tmp_path)

@@ -1,4 +1,4 @@
-"""Clients work on systems without fork, file locks and resource limits, such as Windows. Peers say that they do not."""
+"""Clients work on systems without fork, file locks and resource limits, such as Windows. Peers raise an error."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_clients(tmp_path: Path) -> None:
     assert 0 < first < second
 
 
-def test_asyncio_clients_name_the_loop_that_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asyncio_client_rejects_proactor_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """The default loop of Windows cannot watch the sockets of ZeroMQ."""
     monkeypatch.setattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop, raising=False)
 
@@ -64,7 +64,7 @@ def test_asyncio_clients_name_the_loop_that_they_need(monkeypatch: pytest.Monkey
         asyncio.run(main())
 
 
-def test_a_peer_says_what_it_needs(tmp_path: Path) -> None:
+def test_peer_reports_unsupported_platform(tmp_path: Path) -> None:
     done = run_python(WITHOUT_POSIX + PEER, tmp_path)
     assert done.returncode == 1
     assert "ConfigurationError: a peer and its files need Linux or macOS; on other systems, use a client" in done.stderr

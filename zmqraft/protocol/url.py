@@ -37,15 +37,15 @@ def parse_url(text: str) -> str:
 
     Raises:
         ConfigurationError: The URL is invalid, or its host is a wildcard (``*``, ``0.0.0.0`` or ``[::]``).
-    """  # noqa: DOC501
+    """
     address, mark, option = str(text).partition("?")
     if mark and not _KEY.match(option):
-        raise _error(text, "after the question mark, it must have key= and the 64 hexadecimal digits of a public key")
+        raise ConfigurationError(
+            f"invalid url {text!r}: the query must be key= and a public key of 64 hexadecimal digits"
+        )
     host, port = _parse_tcp(address if mark else text)
     if host in (_WILDCARD, "0.0.0.0", "[::]"):
-        raise _error(
-            text, f"{host} means every address of this machine, so others cannot connect to it; name one address"
-        )
+        raise ConfigurationError(f"invalid url {text!r}: {host} is a wildcard; use an address that others can reach")
     return f"{_SCHEME}{host}:{port}{mark}{option.lower()}"
 
 

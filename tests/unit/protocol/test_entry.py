@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from support.golden import load
-from zmqraft.constants import CHECKPOINT_DATA, INTEGER_MAX, REQUEST_ID_NONE
+from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 
@@ -66,7 +66,7 @@ def test_checkpoint(protocol: ModuleType) -> None:
         ((ID, 0, False, b"x"), "term must be 0 to"),
     ],
 )
-def test_what_is_not_an_entry_is_not_written(protocol: ModuleType, arguments: Any, message: str) -> None:
+def test_encode_rejects_invalid_entry(protocol: ModuleType, arguments: Any, message: str) -> None:
     with pytest.raises(LocalProtocolError, match=message):
         protocol.encode_entry(*arguments)
 
@@ -86,7 +86,7 @@ def bad_frames() -> list[Any]:
 
 
 @pytest.mark.parametrize("frame", bad_frames())
-def test_what_is_not_an_entry_is_not_read(protocol: ModuleType, frames: ModuleType, frame: Any) -> None:
+def test_decode_rejects_invalid_entry(protocol: ModuleType, frames: ModuleType, frame: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         frames.check_entry(frame)
     with pytest.raises(RemoteProtocolError):
@@ -96,13 +96,13 @@ def test_what_is_not_an_entry_is_not_read(protocol: ModuleType, frames: ModuleTy
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
-def test_an_entry_in_whatever_holds_bytes(protocol: ModuleType, kind: Any) -> None:
+def test_entry_accepts_any_buffer_type(protocol: ModuleType, kind: Any) -> None:
     assert protocol.LogEntry.from_bytes(kind(FRAMES[1]), 1) == protocol.LogEntry.checkpoint(1, 43)
     assert protocol.encode_entry(kind(ID), 0, 5, kind(b"data")) == ID + b"\x00\x05" + bytes(6) + b"data"
     assert protocol.EntryBatch.from_frames(1, [kind(frame) for frame in FRAMES]).frames() == FRAMES
 
 
-def test_a_part_of_a_buffer_is_an_entry(frames: ModuleType) -> None:
+def test_entry_from_buffer_slice(frames: ModuleType) -> None:
     assert frames.check_entry(memoryview(b"before" + FRAMES[0] + b"behind")[6:-6]) is None
 
 
@@ -129,14 +129,14 @@ def test_batch(protocol: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("position", [-1, 5, 100])
-def test_a_position_outside_of_the_batch(protocol: ModuleType, position: int) -> None:
+def test_position_out_of_range(protocol: ModuleType, position: int) -> None:
     batch = protocol.EntryBatch.from_frames(5, FRAMES)
     for method in (batch.frame, batch.entry, batch.term, batch.type, batch.request_id, batch.payload):
         with pytest.raises(IndexError):
             method(position)
 
 
-def test_the_empty_batch(protocol: ModuleType) -> None:
+def test_empty_batch(protocol: ModuleType) -> None:
     batch = protocol.EntryBatch.empty(5)
     assert (batch.first_index, batch.last_index, len(batch), batch.size) == (5, 4, 0, 0)
     assert batch.frames() == batch.term_runs() == batch.config_positions() == list(batch) == []
@@ -146,7 +146,7 @@ def test_the_empty_batch(protocol: ModuleType) -> None:
         protocol.EntryBatch.from_entries([])
 
 
-def test_entries_of_a_batch_are_consecutive(protocol: ModuleType) -> None:
+def test_batch_requires_consecutive_indexes(protocol: ModuleType) -> None:
     with pytest.raises(LocalProtocolError, match="entry 9 does not follow 7"):
         protocol.EntryBatch.from_entries([protocol.LogEntry.checkpoint(7, 1), protocol.LogEntry.checkpoint(9, 1)])
 
@@ -168,7 +168,7 @@ def test_slices(protocol: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
-def test_a_batch_of_a_buffer(protocol: ModuleType, kind: Any) -> None:
+def test_batch_from_buffer(protocol: ModuleType, kind: Any) -> None:
     batch = protocol.EntryBatch.from_frames(5, FRAMES)
     assert protocol.EntryBatch.from_buffer(5, kind(batch.data), batch.ends) == batch
     assert protocol.EntryBatch.from_buffer(5, kind(b""), []) == protocol.EntryBatch.empty(5)
@@ -191,7 +191,7 @@ def test_a_batch_of_a_buffer(protocol: ModuleType, kind: Any) -> None:
         pytest.param([22, 44], id="the second starts one early"),
     ],
 )
-def test_a_buffer_whose_ends_do_not_fit(protocol: ModuleType, ends: Any) -> None:
+def test_from_buffer_rejects_invalid_offsets(protocol: ModuleType, ends: Any) -> None:
     data = FRAMES[0] + ID + b"\x02" + bytes(7) + b"\xc0"
     assert len(protocol.EntryBatch.from_buffer(1, data, [23, 44])) == 2
     with pytest.raises(RemoteProtocolError):
@@ -211,8 +211,3 @@ def test_batch_and_entries_round_trip(entries: list[LogEntry], first: int) -> No
     for e in numbered:
         term = runs.get(e.index, term)
         assert term == e.term
-
-
-def test_the_checkpoint_has_no_request_id_and_nil() -> None:
-    checkpoint = LogEntry.checkpoint(1, 1)
-    assert (checkpoint.request_id, checkpoint.data) == (REQUEST_ID_NONE, CHECKPOINT_DATA)

@@ -44,7 +44,7 @@ def test_golden(frames: ModuleType, name: str, cases: list[dict[str, Any]]) -> N
         ("request_id", [b"", bytes(11), bytes(13)]),
     ],
 )
-def test_what_is_not_encoded(frames: ModuleType, kind: str, values: list[Any]) -> None:
+def test_encode_rejects_invalid_value(frames: ModuleType, kind: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(LocalProtocolError):
             getattr(frames, f"encode_{kind}")(value)
@@ -58,13 +58,13 @@ def test_what_is_not_encoded(frames: ModuleType, kind: str, values: list[Any]) -
         ("request_id", [b"", bytes(11), bytes(13)]),
     ],
 )
-def test_what_is_not_decoded(frames: ModuleType, kind: str, values: list[Any]) -> None:
+def test_decode_rejects_invalid_frame(frames: ModuleType, kind: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(RemoteProtocolError):
             getattr(frames, f"decode_{kind}")(value)
 
 
-def test_an_integer_too_long_to_show_is_refused(frames: ModuleType) -> None:
+def test_rejects_integer_too_long_to_format(frames: ModuleType) -> None:
     """Python refuses to format more than 4300 digits, and raises ValueError."""
     for value in (10**5000, -(10**5000)):
         for encode in (frames.encode_uint, frames.encode_json):
@@ -73,7 +73,7 @@ def test_an_integer_too_long_to_show_is_refused(frames: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("frame", [b"\xff", b"\xc0\x80", b"\xed\xa0\x80", b"abc\xc5", b"\xf4\x90\x80\x80"])
-def test_string_decode_refuses(frames: ModuleType, frame: bytes) -> None:
+def test_decode_string_rejects_invalid_utf8(frames: ModuleType, frame: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="not UTF-8 at byte"):
         frames.decode_string(frame)
 
@@ -84,7 +84,7 @@ def test_string(frames: ModuleType, text: str) -> None:
     assert frames.decode_string(text.encode()) == text
 
 
-def test_a_released_memoryview_is_refused(frames: ModuleType) -> None:
+def test_rejects_released_memoryview(frames: ModuleType) -> None:
     view = memoryview(b"abcd")
     view.release()
     with pytest.raises(LocalProtocolError):
@@ -94,7 +94,7 @@ def test_a_released_memoryview_is_refused(frames: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
-def test_whatever_holds_bytes_is_a_frame(frames: ModuleType, kind: Any) -> None:
+def test_accepts_any_buffer_type(frames: ModuleType, kind: Any) -> None:
     assert type(frames.decode_bytes(kind(b"abc"))) is bytes
     assert frames.decode_bytes(kind(b"abc")) == b"abc"
     assert type(frames.encode_bytes(kind(b"abc"))) is bytes
@@ -126,7 +126,7 @@ def test_json_integers_of_every_width(frames: ModuleType, packed: bytes, value: 
             frames.decode_json(wrong)
 
 
-def test_an_int_enum_is_an_int(frames: ModuleType) -> None:
+def test_accepts_int_enum(frames: ModuleType) -> None:
     assert frames.encode_uint(Number.SEVEN) == b"\x07"
     assert frames.encode_json(Number.SEVEN) == b"\x07"
 

@@ -1,6 +1,6 @@
-"""Both twins of `frames` encode random and hostile values in the same way, or refuse them with the same error.
+"""Both builds of `frames` encode random and malformed values identically, or raise the same error.
 
-`tests/fuzz/test_decoders.py` compares how they decode.
+`tests/fuzz/test_decoders.py` compares their decoders.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def random_value(random: Random) -> Any:
 
 
 def random_call(random: Random) -> Callable[[Any, Any], Any]:
-    """Return a call of an encoder, as a function of a twin's frames and schema."""
+    """Return an encoder call, as a function of a build's frames and schema modules."""
     name = random.choice([*SCALARS, "entry", "entry", "message", "message", "message"])
     if name == "entry":
         parts = [random.randbytes(12), random.randrange(3), random.getrandbits(53), random.randbytes(5)]
@@ -65,7 +65,7 @@ def random_call(random: Random) -> Callable[[Any, Any], Any]:
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_twins_do_the_same(build: str, seed: int) -> None:
+def test_builds_are_equivalent(build: str, seed: int) -> None:
     pure, compiled = (
         (build_module("frames", b), module_over("zmqraft.protocol.schema", "frames", b)) for b in (PURE, build)
     )

@@ -18,7 +18,7 @@ ID = bytes(range(12))
 FRAMES = [encode_entry(ID, 0, term, b"x" * size) for term, size in ((1, 1), (1, 9), (2, 3), (5, 4), (5, 100))]
 
 
-def test_a_builder_makes_a_batch_and_is_empty_again(log_index: ModuleType) -> None:
+def test_finish_resets_builder(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
     for _ in range(2):
         assert (len(builder), builder.size) == (0, 0)
@@ -33,7 +33,7 @@ def test_a_builder_makes_a_batch_and_is_empty_again(log_index: ModuleType) -> No
     assert batch.frames() == FRAMES
 
 
-def test_what_is_no_entry_changes_nothing_in_a_builder(log_index: ModuleType) -> None:
+def test_invalid_entry_leaves_builder_unchanged(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
     builder.append_frame(FRAMES[3])
     for bad in (FRAMES[0], b"", ID + bytes(8), ID + b"\x03" + bytes(7) + b"x", ID + b"\0" + b"\xff" * 7 + b"x", None):
@@ -48,7 +48,7 @@ def test_what_is_no_entry_changes_nothing_in_a_builder(log_index: ModuleType) ->
     assert builder.finish(1).frames() == [FRAMES[3]]
 
 
-def test_the_term_goes_back(log_index: ModuleType) -> None:
+def test_builder_rejects_decreasing_term(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
     builder.append_frame(FRAMES[3])
     with pytest.raises(RemoteProtocolError, match="the term goes back from 5 to 1 at position 1"):
@@ -57,7 +57,7 @@ def test_the_term_goes_back(log_index: ModuleType) -> None:
     builder.append_frame(FRAMES[0])
 
 
-def test_the_same_entries_under_other_indexes(log_index: ModuleType) -> None:
+def test_with_first_index(log_index: ModuleType) -> None:
     batch = log_index.EntryBatch.from_frames(0, FRAMES)
     assert batch.term_runs() == [(0, 1), (2, 2), (3, 5)]
     moved = batch.slice(1, 3).with_first_index(10)
@@ -66,7 +66,7 @@ def test_the_same_entries_under_other_indexes(log_index: ModuleType) -> None:
     assert batch.first_index == 0
 
 
-def test_joining(log_index: ModuleType) -> None:
+def test_join(log_index: ModuleType) -> None:
     batch = log_index.EntryBatch.from_frames(4, FRAMES)
     join = log_index.EntryBatch.join
     assert join([batch.slice(4, 5), batch.slice(6, 6), batch.slice(7, 8)]) == batch
@@ -77,7 +77,7 @@ def test_joining(log_index: ModuleType) -> None:
         join([])
 
 
-def test_how_many_entries_fit(log_index: ModuleType) -> None:
+def test_count_within(log_index: ModuleType) -> None:
     batch = log_index.EntryBatch.from_frames(1, FRAMES)
     sizes = [len(frame) for frame in FRAMES]
     assert [batch.end(position) for position in range(5)] == list(batch.ends)
@@ -88,7 +88,7 @@ def test_how_many_entries_fit(log_index: ModuleType) -> None:
             assert batch.count_within(size - 1, first) == max(count - 1, 0)
 
 
-def test_the_table_of_an_index_file(log_index: ModuleType) -> None:
+def test_index_file_table(log_index: ModuleType) -> None:
     batch = log_index.EntryBatch.from_frames(1, FRAMES).slice(2, 4)
     table = log_index.table_bytes(batch, 1000)
     assert [int.from_bytes(table[at : at + 4], "little") for at in (0, 4, 8)] == [1000 + end for end in batch.ends]
@@ -100,7 +100,7 @@ def test_the_table_of_an_index_file(log_index: ModuleType) -> None:
         log_index.table_bytes(batch, 2**32 - batch.size)
 
 
-def test_a_batch_cannot_be_changed_from_outside(log_index: ModuleType) -> None:
+def test_batch_is_immutable(log_index: ModuleType) -> None:
     data = bytearray(b"".join(FRAMES))
     ends = list(log_index.EntryBatch.from_frames(1, FRAMES).ends)
     batch = log_index.EntryBatch.from_buffer(1, data, ends)
@@ -115,7 +115,7 @@ def test_a_batch_cannot_be_changed_from_outside(log_index: ModuleType) -> None:
     assert (batch.term_runs(), batch.config_positions()) == ([(1, 1), (3, 2), (4, 5)], [])
 
 
-def test_a_part_keeps_the_bytes(log_index: ModuleType) -> None:
+def test_slice_keeps_buffer_alive(log_index: ModuleType) -> None:
     part = log_index.EntryBatch.from_frames(1, FRAMES).slice(2, 3)
     view = log_index.EntryBatch.from_frames(1, FRAMES).slice(4, 4).data
     gc.collect()
@@ -123,12 +123,12 @@ def test_a_part_keeps_the_bytes(log_index: ModuleType) -> None:
     assert bytes(view) == FRAMES[3]
 
 
-def test_a_batch_is_not_a_key(log_index: ModuleType) -> None:
+def test_batch_is_unhashable(log_index: ModuleType) -> None:
     with pytest.raises(TypeError):
         hash(log_index.EntryBatch.empty(1))
 
 
-def test_threads_share_a_batch(log_index: ModuleType) -> None:
+def test_batch_is_thread_safe(log_index: ModuleType) -> None:
     """In free-threaded Python, this may crash if one thread replaces what another one reads."""
     frames = [encode_entry(ID, 1, term, b"x") for term in range(1, 2001)]
     expected = [*range(2000)], [(term, term) for term in range(1, 2001)]

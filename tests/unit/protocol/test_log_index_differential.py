@@ -1,4 +1,4 @@
-"""Differential tests of the compiled log index and its fallback (docs/design.md, "Compiled modules")."""
+"""Both builds of `log_index` behave identically for random operations and malformed values."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ METHODS = [
     *(("frames", 0), ("term_runs", 0), ("config_positions", 0), ("__len__", 0), ("__repr__", 0)),
 ]
 ATTRIBUTES = ["data", "ends", "size", "first_index", "last_index"]
-Operation = Callable[["Twin"], Any]
+Operation = Callable[["Build"], Any]
 
 
-class Twin:
+class Build:
     """A build of the module, with the batches that were made with it."""
 
     def __init__(self, module: ModuleType) -> None:
@@ -86,8 +86,8 @@ class Operations:
     def _slot(self) -> int:
         return self._rng.randrange(self.SLOTS)
 
-    def _held(self, slot: int) -> Callable[[Twin], Any]:
-        return lambda twin: twin.batches[slot % len(twin.batches)]
+    def _held(self, slot: int) -> Callable[[Build], Any]:
+        return lambda build: build.batches[slot % len(build.batches)]
 
     # --- making batches ---------------------------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ class Operations:
             parts = [bytearray(part) if type(part) is bytes else part for part in parts]
         first, parts, slot = self._number(), self._or_hostile(parts, 0.02), self._slot()
         name = self._rng.choice(["from_frames", "from_checked_frames"])
-        return lambda twin: twin.keep(getattr(twin.batch_type, name)(first, parts), slot)
+        return lambda build: build.keep(getattr(build.batch_type, name)(first, parts), slot)
 
     def _cut(self) -> tuple[Any, list[Any]]:
         """Return a buffer and the ends of the entries in it, with frequent mistakes."""
@@ -113,8 +113,8 @@ class Operations:
         (data, ends), first, slot = self._cut(), self._number(), self._slot()
         given = self._or_hostile(ends, 0.03)
         if self._rng.random() < 0.5:
-            return lambda twin: twin.batch_type(first, data, given)
-        return lambda twin: twin.keep(twin.batch_type.from_buffer(first, data, given), slot)
+            return lambda build: build.batch_type(first, data, given)
+        return lambda build: build.keep(build.batch_type.from_buffer(first, data, given), slot)
 
     def _table(self) -> Operation:
         (data, ends), first, slot = self._cut(), self._number(), self._slot()
@@ -124,24 +124,24 @@ class Operations:
         table = self._or_hostile(array("I", [base, *numbers] if base else numbers), 0.03)
         if self._rng.random() < 0.1:
             low, high = self._number(), self._number()
-        return lambda twin: twin.keep(twin.batch_type.from_table(first, data, table, low, high), slot)
+        return lambda build: build.keep(build.batch_type.from_table(first, data, table, low, high), slot)
 
     def _join(self) -> Operation:
         slots = [self._slot() for _ in range(self._rng.randint(0, 4))]
         follow, odd, slot = self._rng.random() < 0.8, self._rng.random() < 0.03, self._slot()
 
-        def join(twin: Twin) -> Any:
-            batches = [self._held(slot)(twin) for slot in slots]
+        def join(build: Build) -> Any:
+            batches = [self._held(slot)(build) for slot in slots]
             for position in range(1, len(batches) if follow else 0):
                 batches[position] = batches[position].with_first_index(batches[position - 1].last_index + 1)
-            joined = twin.batch_type.join([*batches, None] if odd else batches)
-            return twin.keep(joined.slice(joined.first_index, joined.first_index + 20), slot)
+            joined = build.batch_type.join([*batches, None] if odd else batches)
+            return build.keep(joined.slice(joined.first_index, joined.first_index + 20), slot)
 
         return join
 
     def _finish(self) -> Operation:
         first, slot = self._number(), self._slot()
-        return lambda twin: twin.keep(twin.builder.finish(first), slot)
+        return lambda build: build.keep(build.builder.finish(first), slot)
 
     def _pass_on(self) -> Operation:
         """Keep a part of a batch, so that later operations work on parts of parts."""
@@ -152,9 +152,9 @@ class Operations:
             self._rng.randint(0, 4),
         )
 
-        def pass_on(twin: Twin) -> Any:
-            batch = held(twin)
-            return twin.keep(batch.slice(batch.first_index + low, batch.first_index + low + count), slot)
+        def pass_on(build: Build) -> Any:
+            batch = held(build)
+            return build.keep(batch.slice(batch.first_index + low, batch.first_index + low + count), slot)
 
         return pass_on
 
@@ -163,28 +163,31 @@ class Operations:
     def _method(self) -> Operation:
         batch, (name, count) = self._held(self._slot()), self._rng.choice(METHODS)
         given = [self._number() for _ in range(count)]
-        return lambda twin: getattr(batch(twin), name)(*given)
+        return lambda build: getattr(batch(build), name)(*given)
 
     def _attribute(self) -> Operation:
         batch, name = self._held(self._slot()), self._rng.choice(ATTRIBUTES)
-        return lambda twin: getattr(batch(twin), name)
+        return lambda build: getattr(batch(build), name)
 
     def _equal(self) -> Operation:
         one, two = self._held(self._slot()), self._held(self._slot())
         first = self._rng.randint(0, 5)
         if self._rng.random() < 0.5:
-            return lambda twin: one(twin).with_first_index(first) == two(twin).with_first_index(first)
+            return lambda build: one(build).with_first_index(first) == two(build).with_first_index(first)
         other = self._or_hostile(None, 0.5)
-        return lambda twin: (one(twin) == two(twin), one(twin) == one(twin).slice(0, 2**60), one(twin) == other)
+        return lambda build: (one(build) == two(build), one(build) == one(build).slice(0, 2**60), one(build) == other)
 
     def _entries(self) -> Operation:
         batch = self._held(self._slot())
-        return lambda twin: (list(batch(twin)), len(batch(twin)) and twin.batch_type.from_entries(list(batch(twin))))
+        return lambda build: (
+            list(batch(build)),
+            len(batch(build)) and build.batch_type.from_entries(list(batch(build))),
+        )
 
     def _table_bytes(self) -> Operation:
         batch, base = self._held(self._slot()), self._or_hostile(self._rng.choice((0, 1, 7000, 2**32 - 100)))
         other = self._rng.choice(HOSTILE) if self._rng.random() < 0.05 else None
-        return lambda twin: twin.module.table_bytes(batch(twin) if other is None else other, base)
+        return lambda build: build.module.table_bytes(batch(build) if other is None else other, base)
 
     # --- building them ----------------------------------------------------------------------------------------------
 
@@ -192,16 +195,16 @@ class Operations:
         given = [self._rng.randbytes(12), self._rng.randrange(3), self._next_term(), self._rng.randbytes(9)]
         if self._rng.random() < 0.3:
             given[self._rng.randrange(4)] = self._rng.choice(HOSTILE)
-        return lambda twin: (twin.builder.append_entry(*given), len(twin.builder), twin.builder.size)
+        return lambda build: (build.builder.append_entry(*given), len(build.builder), build.builder.size)
 
     def _append_frame(self) -> Operation:
         frame = self._or_hostile(self._entry_bytes())
-        return lambda twin: (twin.builder.append_frame(frame), len(twin.builder), twin.builder.size)
+        return lambda build: (build.builder.append_frame(frame), len(build.builder), build.builder.size)
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_twins_do_the_same(build: str, seed: int) -> None:
-    pure, compiled = Twin(build_module("log_index", PURE)), Twin(build_module("log_index", build))
+def test_builds_are_equivalent(build: str, seed: int) -> None:
+    pure, compiled = Build(build_module("log_index", PURE)), Build(build_module("log_index", build))
     operations = Operations(random.Random(seed))
     raised = entries = 0
     for number in range(OPERATIONS):

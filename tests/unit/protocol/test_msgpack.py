@@ -1,4 +1,4 @@
-"""MessagePack as Node.js writes it, and limits for hostile input."""
+"""MessagePack as zmq-raft writes it, and limits for malicious input."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_integral_floats_are_integers(value: float, frame: str) -> None:
 @pytest.mark.parametrize(
     "data", ["cf000000000000000a", "d3000000000000000a", "ca41200000", "cb4024000000000000", "d00a"]
 )
-def test_an_integer_however_written_is_an_int(data: str) -> None:
+def test_every_integer_encoding_decodes_to_int(data: str) -> None:
     value = unpack(bytes.fromhex(data))
     assert value == 10
     assert type(value) is int
@@ -73,7 +73,7 @@ def test_an_integer_however_written_is_an_int(data: str) -> None:
         *("\ud800", ["ok", "\ud800"], {"\udfff": 1}, {"a": {"b": [b"deep"]}}),
     ],
 )
-def test_what_json_does_not_have_is_not_written(value: Any) -> None:
+def test_pack_rejects_non_json_value(value: Any) -> None:
     with pytest.raises(LocalProtocolError):
         pack(value)
 
@@ -117,12 +117,12 @@ def test_what_json_does_not_have_is_not_written(value: Any) -> None:
         pytest.param("dd00001000" * 2000, id="large lists in each other"),
     ],
 )
-def test_what_json_does_not_have_is_not_read(data: str) -> None:
+def test_unpack_rejects_non_json_value(data: str) -> None:
     with pytest.raises(RemoteProtocolError):
         unpack(bytes.fromhex(data))
 
 
-def test_limits_hold_both_ways() -> None:
+def test_limits_apply_to_pack_and_unpack() -> None:
     assert unpack(pack(nested(DEPTH_MAX))) == nested(DEPTH_MAX)
     most = [0] * (VALUES_MAX - 1)
     assert unpack(pack(most)) == most
@@ -172,7 +172,7 @@ def test_decode_agrees_with_msgpack_on_any_bytes(seed: int) -> None:
         assert value == ("refused" if "ExtType" in expected or "Timestamp" in expected else expected), data
 
 
-def test_limits_do_not_depend_on_the_recursion_limit() -> None:
+def test_limits_are_independent_of_recursion_limit() -> None:
     limit = sys.getrecursionlimit()
     try:
         for other in (limit, 100_000):
@@ -184,7 +184,7 @@ def test_limits_do_not_depend_on_the_recursion_limit() -> None:
         sys.setrecursionlimit(limit)
 
 
-def test_a_value_within_itself_is_refused() -> None:
+def test_rejects_circular_reference() -> None:
     endless: list[Any] = []
     endless.append(endless)
     with pytest.raises(LocalProtocolError, match="deep"):
@@ -193,7 +193,7 @@ def test_a_value_within_itself_is_refused() -> None:
 
 @given(st.binary(max_size=100))
 @example(b"\xc7\x00\xff")
-def test_any_bytes_are_a_value_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_protocol_error(data: bytes) -> None:
     try:
         value = unpack(data)
     except RemoteProtocolError:

@@ -20,7 +20,7 @@ from zmqraft.protocol.request_id import (
 )
 
 
-def test_the_parts() -> None:
+def test_layout() -> None:
     made = new_request_id(0x5956DC88)
     assert len(made) == 12
     assert made[:4].hex() == "5956dc88"
@@ -28,22 +28,22 @@ def test_the_parts() -> None:
     assert request_id_seconds(made) == 0x5956DC88
 
 
-def test_the_counter_goes_up_by_one_and_wraps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counter_increments_and_wraps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_id._generator, "_counter", itertools.count(2**24 - 1))
     assert [new_request_id()[9:].hex() for _ in range(3)] == ["ffffff", "000000", "000001"]
 
 
-def test_the_time_is_now_and_in_whole_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timestamp_defaults_to_now(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1234567.9)
     assert request_id_seconds(new_request_id()) == 1234567
 
 
-def test_the_age_is_negative_for_an_id_from_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_future_id_has_negative_age(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 100.5)
     assert [request_id_age_s(new_request_id(seconds)) for seconds in (90, 110)] == [10.5, -9.5]
 
 
-def test_threads_never_get_the_same() -> None:
+def test_unique_across_threads() -> None:
     made: list[bytes] = []
     start = threading.Barrier(4)
 
@@ -74,7 +74,7 @@ print(before.hex(), new_request_id(0).hex(), os.read(reader, 12).hex())
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
-def test_a_fork_gets_others(tmp_path: Path) -> None:
+def test_unique_after_fork(tmp_path: Path) -> None:
     done = run_python(FORK, tmp_path)
     assert done.returncode == 0, done.stderr
     before, after, forked = map(bytes.fromhex, done.stdout.split())
@@ -82,8 +82,8 @@ def test_a_fork_gets_others(tmp_path: Path) -> None:
     assert forked[4:9] != after[4:9]
 
 
-def test_programs_with_the_same_host_name_and_process_id_get_others() -> None:
-    """As in containers. Otherwise, the cluster would take an update of one for a repeated one of the other."""
+def test_unique_with_same_host_name_and_pid() -> None:
+    """As in containers. Otherwise, the cluster would deduplicate the updates of different processes."""
     assert len({request_id._Generator().next(0, 1)[0][4:9] for _ in range(3)}) == 3
 
 
@@ -103,6 +103,6 @@ def test_text() -> None:
         *("ąVbciCbyfhDczKsg", "WVbciCbyfhDczKsgWVbciCbyfhDczKsg"),
     ],
 )
-def test_what_is_not_a_request_id(text: str) -> None:
+def test_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match="not a request id"):
         request_id_from_text(text)

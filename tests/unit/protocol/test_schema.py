@@ -102,7 +102,7 @@ def test_recorded_broadcasts_decode(schema: ModuleType) -> None:
         assert last_applied >= len(entries)
 
 
-def test_every_message_stands_here() -> None:
+def test_every_message_has_example() -> None:
     assert {name for name in vars(Chosen) if name.isupper()} == {*REQUESTS, "REJECTION"}  # only a response
 
 
@@ -128,7 +128,7 @@ def test_requests_round_trip(schema: ModuleType, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: str) -> None:
+def test_truncated_request_is_rejected_or_valid(schema: ModuleType, name: str) -> None:
     protocol = getattr(schema.Protocols, name)
     frames = protocol.encode_request(*REQUESTS[name])
     required = {
@@ -156,13 +156,13 @@ def test_every_shorter_request_is_refused_or_complete(schema: ModuleType, name: 
     "name",
     [name for name in REQUESTS if name not in ("APPEND_ENTRIES", "EXTENDED_INSTALL_SNAPSHOT", "STATE_BROADCAST")],
 )
-def test_frames_beyond_the_schema_are_ignored(schema: ModuleType, name: str) -> None:
+def test_ignores_extra_frames(schema: ModuleType, name: str) -> None:
     protocol = getattr(schema.Protocols, name)
     frames = protocol.encode_request(*REQUESTS[name])
     assert protocol.decode_request([*frames, b"of a later version", b""]) == REQUESTS[name]
 
 
-def test_a_bad_entry_among_good_ones_is_refused(schema: ModuleType) -> None:
+def test_rejects_single_invalid_entry(schema: ModuleType) -> None:
     protocol = schema.Protocols.APPEND_ENTRIES
     frames = protocol.encode_request(*REQUESTS["APPEND_ENTRIES"])
     for bad in (b"", ENTRY[:20], b"\xff" * 30):
@@ -172,7 +172,7 @@ def test_a_bad_entry_among_good_ones_is_refused(schema: ModuleType) -> None:
             protocol.encode_request(*REQUESTS["APPEND_ENTRIES"][:-1], [ENTRY, bad])
 
 
-def test_the_entries_of_a_message_make_a_batch(schema: ModuleType) -> None:
+def test_decoded_entries_form_batch(schema: ModuleType) -> None:
     protocol = schema.Protocols.APPEND_ENTRIES
     *_, frames = protocol.decode_request(protocol.encode_request(*REQUESTS["APPEND_ENTRIES"]))
     batch = EntryBatch.from_checked_frames(1235, frames)
@@ -180,7 +180,7 @@ def test_the_entries_of_a_message_make_a_batch(schema: ModuleType) -> None:
     assert protocol.encode_request(*REQUESTS["APPEND_ENTRIES"][:-1], batch.frames())[-2:] == [ENTRY, ENTRY]
 
 
-def test_an_empty_frame_is_null_for_nuint_only(schema: ModuleType) -> None:
+def test_empty_frame_is_null_only_for_nuint(schema: ModuleType) -> None:
     entries = schema.Protocols.REQUEST_ENTRIES
     assert entries.decode_request([b"<", b"secret", b"\x0a", b""]) == (b"<", b"secret", 10, None, None)
     with pytest.raises(RemoteProtocolError, match="snapshot_offset: a uint must have 1 to 8 bytes, not 0"):
@@ -191,8 +191,8 @@ def test_an_empty_frame_is_null_for_nuint_only(schema: ModuleType) -> None:
         schema.Protocols.APPEND_ENTRIES.decode_response([b"\x05", b"", b"\x11", b""])
 
 
-def test_null_and_absent_are_told_apart(schema: ModuleType) -> None:
-    """`false` with null means that no leader is known. `false` alone is a final refusal.
+def test_distinguishes_null_from_absent(schema: ModuleType) -> None:
+    """`false` with null means that no leader is known. `false` alone is a permanent rejection.
 
     See docs/protocol.md, "Updates".
     """
@@ -204,7 +204,7 @@ def test_null_and_absent_are_told_apart(schema: ModuleType) -> None:
     assert not ABSENT
 
 
-def test_what_is_not_at_the_end_cannot_be_absent(schema: ModuleType) -> None:
+def test_only_trailing_fields_may_be_absent(schema: ModuleType) -> None:
     append = schema.Protocols.APPEND_ENTRIES
     with pytest.raises(LocalProtocolError, match="AppendEntries reply: conflict_index: "):
         append.encode_response(5, False, None, 3)
@@ -216,14 +216,14 @@ def test_what_is_not_at_the_end_cannot_be_absent(schema: ModuleType) -> None:
         append.encode_response(None, False)
 
 
-def test_a_required_json_is_null_but_not_absent(schema: ModuleType) -> None:
+def test_required_json_may_be_null_but_not_absent(schema: ModuleType) -> None:
     protocol = schema.Protocols.REQUEST_CONFIG
     assert protocol.encode_response(False, None, []) == [b"", b"\xc0", b"\x90"]
     with pytest.raises(LocalProtocolError, match="RequestConfig reply: leader_id: JSON cannot represent Absent"):
         protocol.encode_response(False, ABSENT, [])
 
 
-def test_another_type_is_refused(schema: ModuleType) -> None:
+def test_rejects_wrong_message_type(schema: ModuleType) -> None:
     frames = schema.Protocols.REQUEST_CONFIG.encode_request(b"^", b"secret")
     with pytest.raises(RemoteProtocolError, match=r"RequestLogInfo request: type: expected b'%', not b'\^'"):
         schema.Protocols.REQUEST_LOG_INFO.decode_request(frames)
@@ -231,7 +231,7 @@ def test_another_type_is_refused(schema: ModuleType) -> None:
         schema.Protocols.REQUEST_CONFIG.encode_request(b"%", b"secret")
 
 
-def test_an_error_names_message_and_field(schema: ModuleType) -> None:
+def test_error_names_message_and_field(schema: ModuleType) -> None:
     with pytest.raises(
         RemoteProtocolError, match=r"^RequestVote request: last_index: a uint must have 1 to 8 bytes, not 0$"
     ):
@@ -243,19 +243,19 @@ def test_an_error_names_message_and_field(schema: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("frames", [None, 1, "?", b"?", {}, [None], ["?"] * 9, [1] * 9, [[]] * 9])
-def test_what_is_not_frames_is_refused(schema: ModuleType, frames: Any) -> None:
+def test_rejects_non_frame_input(schema: ModuleType, frames: Any) -> None:
     for name in REQUESTS:
         with pytest.raises(RemoteProtocolError):
             getattr(schema.Protocols, name).decode_request(frames)
 
 
 @pytest.mark.parametrize("entries", [None, ENTRY, "entries", 5, {}])
-def test_a_repeated_field_takes_a_list(schema: ModuleType, entries: Any) -> None:
+def test_repeated_field_requires_list(schema: ModuleType, entries: Any) -> None:
     with pytest.raises(LocalProtocolError, match="entries: expected a list"):
         schema.Protocols.APPEND_ENTRIES.encode_request(*REQUESTS["APPEND_ENTRIES"][:-1], entries)
 
 
-def test_a_message_of_ones_own(schema: ModuleType) -> None:
+def test_custom_message(schema: ModuleType) -> None:
     protocol = schema.FramesProtocol("Ping", b"PING", "id:reqid count:nuint?", "pong:bool rest:string*")
     frames = protocol.encode_request(b"PING", b"secret", bytes(12), 7)
     assert frames == [b"PING", b"secret", bytes(12), b"\x07"]
@@ -274,12 +274,12 @@ def test_a_message_of_ones_own(schema: ModuleType) -> None:
         ("a:uint* b:uint*", "b comes after a field that is repeated"),
     ],
 )
-def test_a_schema_that_cannot_be_read(schema: ModuleType, wrong: str, message: str) -> None:
+def test_rejects_invalid_schema(schema: ModuleType, wrong: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         schema.FramesProtocol("Wrong", b"WR", wrong, "")
 
 
-def test_a_codec_checks_what_it_is_made_of(frames: ModuleType) -> None:
+def test_codec_validates_arguments(frames: ModuleType) -> None:
     with pytest.raises(ValueError, match="2 fields of 1 kinds"):
         frames.MessageCodec("Wrong", ("a", "b"), "u", 1, False, None)
     with pytest.raises(ValueError, match="first field is not bytes"):
@@ -288,7 +288,7 @@ def test_a_codec_checks_what_it_is_made_of(frames: ModuleType) -> None:
         frames.MessageCodec("Wrong", ("a",), "x", 1, False, None)
 
 
-def test_message_types_are_those_of_the_constants() -> None:
+def test_message_types_match_constants() -> None:
     for name, value in inspect.getmembers(Chosen):
         if name.isupper() and name not in ("STATE_BROADCAST", "REJECTION"):
             what_zmq_raft_sees = {

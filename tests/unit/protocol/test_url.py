@@ -1,4 +1,4 @@
-"""Each url has one canonical spelling. Invalid ones are refused with a reason."""
+"""Each URL has one canonical form. Invalid URLs are rejected with a reason."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zmqraft.protocol.url import parse_bind_url, parse_url, urls_with_keys
         ("tcp://[0:0:0:0:0:0:0:1]:9000", "tcp://[::1]:9000"),
     ],
 )
-def test_equal_addresses_have_one_spelling(text: str, url: str) -> None:
+def test_normalizes_url(text: str, url: str) -> None:
     assert parse_url(text) == url
     assert parse_url(url) == url
     assert parse_bind_url(text) == url
@@ -57,7 +57,7 @@ def test_equal_addresses_have_one_spelling(text: str, url: str) -> None:
         ("[::g]:1", "::g"),
     ],
 )
-def test_what_is_no_url_is_refused(text: str, reason: str) -> None:
+def test_rejects_invalid_url(text: str, reason: str) -> None:
     for parse in (parse_url, parse_bind_url):
         with pytest.raises(ConfigurationError) as caught:
             parse(text)
@@ -65,7 +65,7 @@ def test_what_is_no_url_is_refused(text: str, reason: str) -> None:
         assert repr(text) in str(caught.value)
 
 
-def test_what_is_no_text_is_refused() -> None:
+def test_rejects_non_string() -> None:
     with pytest.raises(ConfigurationError, match="not 8047"):
         parse_url(8047)  # type: ignore[arg-type]
 
@@ -74,14 +74,14 @@ def test_what_is_no_text_is_refused() -> None:
     ("text", "url"),
     [("*", "tcp://*:8047"), ("tcp://0.0.0.0:1", "tcp://0.0.0.0:1"), ("tcp://[0::0]:1", "tcp://[::]:1")],
 )
-def test_a_placeholder_can_be_bound_but_not_connected_to(text: str, url: str) -> None:
+def test_wildcard_is_valid_only_for_bind(text: str, url: str) -> None:
     assert parse_bind_url(text) == url
     with pytest.raises(ConfigurationError, match="every address"):
         parse_url(text)
 
 
-def test_programs_with_keys_go_on_with_the_urls_that_they_were_given() -> None:
-    """As long as a cluster gets keys, it knows the urls for programs without them."""
+def test_configured_urls_with_keys_take_precedence() -> None:
+    """During a migration to keys, the cluster still advertises its unencrypted URLs."""
     members = {"a": "tcp://a:1", "b": "tcp://b:1?key=none", "c": "tcp://c:1?key=new", "d": "tcp://d:1"}
     known = {"a": "a:2?key=a", "b": "b:2?key=b", "c": "c:2?key=old"}
     assert urls_with_keys(members.items(), known) == {

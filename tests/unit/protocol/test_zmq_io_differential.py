@@ -1,4 +1,4 @@
-"""Both twins of `zmq_io` do the same with random calls and hostile values, over real sockets."""
+"""Both builds of `zmq_io` behave identically for random calls and malformed values, over real sockets."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ class Operations:
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_both_twins_do_the_same(build: str, seed: int, pairs: list[Pair]) -> None:
+def test_builds_are_equivalent(build: str, seed: int, pairs: list[Pair]) -> None:
     operations = Operations(Random(seed))
     raised = refused = received = 0
     for number in range(OPERATIONS):
@@ -153,7 +153,7 @@ ENTRIES = [encode_entry(bytes(12), 0, term, b"data") for term in (4, 4, 5)]
     ],
     ids=["entries", "one", "none", "an empty frame behind them", "no entry before them", "terms that go back"],
 )
-def test_entries_behind_the_first_frames(pair: Pair, behind: list[bytes], is_batch: bool) -> None:
+def test_receive_with_entries(pair: Pair, behind: list[bytes], is_batch: bool) -> None:
     pair.zmq_io.send_message(pair.dealer, [b"a", b"", *behind])
     pair.zmq_io.send_message(pair.dealer, [b"next"])
     ((frames, entries),) = pair.zmq_io.receive_with_entries(pair.router, 3, 1)

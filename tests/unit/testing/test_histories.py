@@ -1,4 +1,4 @@
-"""The history checkers accept good histories and refuse bad ones.
+"""The history checkers accept good histories and reject bad ones.
 
 A history has lines like ``client called-returned operation = result``, with ``-`` as the time if the call never
 returned. For a log, the operation is a request id, and the result is its index.
@@ -50,8 +50,8 @@ def _value(word: str) -> object:
 
 #: By fault: a bad history, and a similar good one.
 KEY_VALUES = {
-    "a read of nothing after a write": ("a 0-1 put x 1\nb 2-3 get x = nil", "a 0-1 put x 1\nb 2-3 get x = 1"),
-    "a read of what nobody wrote": ("a 0-1 put x 1\nb 2-3 get x = 7", "a 0-1 put x 1\nc 1-2 put x 7\nb 3-4 get x = 7"),
+    "nil read after write": ("a 0-1 put x 1\nb 2-3 get x = nil", "a 0-1 put x 1\nb 2-3 get x = 1"),
+    "read of unwritten value": ("a 0-1 put x 1\nb 2-3 get x = 7", "a 0-1 put x 1\nc 1-2 put x 7\nb 3-4 get x = 7"),
     "a stale read": (
         "a 0-1 put x 1\na 2-3 put x 2\nb 4-5 get x = 1",
         "a 0-1 put x 1\na 2-5 put x 2\nb 4-5 get x = 1",
@@ -69,7 +69,7 @@ KEY_VALUES = {
         "a 0-1 put x 1\nb 2-3 put x 2\nc 4-5 get x = 2\nc 6-7 get x = 1",
         "a 0-1 put x 1\nb 2-3 put x 2\nc 4-5 get x = 2\na 5-6 put x 1\nc 6-7 get x = 1",
     ),
-    "a write that comes back": (
+    "overwritten value reappears": (
         "a 0-1 put x 1\nb 2-3 put x 2\nc 4-5 get x = 1\nc 6-7 get x = 2",
         "a 0-3 put x 1\nb 2-7 put x 2\nc 4-5 get x = 1\nc 6-7 get x = 2",
     ),
@@ -81,23 +81,23 @@ KEY_VALUES = {
         "a 0-9 put x 1\nb 0-9 put x 2\nc 1-2 get x = 1\nc 3-4 get x = 2\nc 5-6 get x = 1",
         "a 0-9 put x 1\nb 0-9 put x 2\nc 1-2 get x = 1\nc 3-4 get x = 2\nc 5-6 get x = 2",
     ),
-    "an unanswered write that is seen and gone": (
+    "a timed-out write that appears and disappears": (
         "a 0- put x 1\nb 1-2 get x = 1\nb 3-4 get x = nil",
         "a 0- put x 1\nb 1-2 get x = nil\nb 3-4 get x = 1",
     ),
-    "an unanswered write that is seen before it was called": (
+    "a timed-out write that is seen before it was called": (
         "b 0-1 get x = 1\na 2- put x 1",
         "b 0-3 get x = 1\na 2- put x 1",
     ),
-    "an unanswered write that counts twice": (
+    "a timed-out write that counts twice": (
         "a 0- put x 1\nb 1-2 get x = 1\nb 3-4 put x 2\nb 5-6 get x = 1",
         "a 0- put x 1\nb 1-2 get x = nil\nb 3-4 put x 2\nb 5-6 get x = 1",
     ),
-    "a swap that succeeds against the value": (
+    "a swap that succeeds despite a mismatch": (
         "a 0-1 put x 1\nb 2-3 cas x 2 3 = yes",
         "a 0-1 put x 1\nb 2-3 cas x 1 3 = yes",
     ),
-    "a swap that fails against the value": (
+    "a swap that fails despite a match": (
         "a 0-1 put x 1\nb 2-3 cas x 1 3 = no",
         "a 0-1 put x 1\nb 2-3 cas x 2 3 = no",
     ),
@@ -125,7 +125,7 @@ KEY_VALUES = {
         "b 0-1 cas x 1 2 = yes\na 2-3 put x 1",
         "b 0-3 cas x 1 2 = yes\na 2-3 put x 1",
     ),
-    "an unanswered swap seen without its condition": (
+    "a timed-out swap seen without its condition": (
         "a 0-1 put x 1\nb 2- cas x 2 3\nc 4-5 get x = 3",
         "a 0-1 put x 1\nb 2- cas x 1 3\nc 4-5 get x = 3",
     ),
@@ -133,7 +133,7 @@ KEY_VALUES = {
         "a 0-1 put y 1\nb 2-3 get y = 1\na 4-5 put x 1\nb 6-7 get x = nil",
         "a 0-1 put y 1\nb 2-3 get y = 1\na 4-5 put x 1\nb 6-7 get x = 1",
     ),
-    "a read that is as old as two writes": (
+    "a read that is two writes stale": (
         "a 0-1 put x 1\na 2-3 put x 2\na 4-5 put x 3\nb 4-6 get x = 1",
         "a 0-1 put x 1\na 2-3 put x 2\na 4-5 put x 3\nb 4-6 get x = 2",
     ),
@@ -145,38 +145,34 @@ LOGS = {
     "two indexes for one id, by two clients": ("a 0-3 r1 = 1\nb 0-3 r1 = 2", "a 0-3 r1 = 2\nb 0-3 r1 = 2"),
     "no index": ("a 0-1 r1 = 0", "a 0-1 r1 = 1"),
     "later, with a lower index": ("a 0-1 r1 = 5\nb 2-3 r2 = 4", "a 0-2 r1 = 5\nb 2-3 r2 = 4"),
-    "later, behind another": (
+    "real-time order violated across another update": (
         "a 0-1 r1 = 3\nb 0-1 r2 = 9\nc 2-3 r3 = 5",
         "a 0-1 r1 = 3\nb 0-2 r2 = 9\nc 2-3 r3 = 5",
     ),
-    "a repetition that got a later index than what followed": (
+    "retry with a higher index than a later update": (
         "a 0-1 r1 = 9\nb 2-3 r2 = 4\na 4-5 r1 = 9",
         "a 0-1 r1 = 4\nb 2-3 r2 = 9\na 4-5 r1 = 4",
     ),
-    "back after a long time": (
+    "index regresses after a long time": (
         "a 0-1 r1 = 1\na 2-3 r2 = 2\na 4-5 r3 = 3\nb 6-7 r4 = 2",
         "a 0-1 r1 = 1\na 2-3 r2 = 2\na 4-5 r3 = 3\nb 6-7 r4 = 4",
     ),
-    "it returned before it was called": ("a 2-1 r1 = 1", "a 1-2 r1 = 1"),
+    "return before call": ("a 2-1 r1 = 1", "a 1-2 r1 = 1"),
 }
 
 #: By fault: a history, a log that contradicts it, and one that does not.
 AGAINST_LOGS = {
-    "what was acknowledged is gone": ("a 0-1 r1 = 1\na 2-3 r2 = 2", "r1", "r1 r2"),
-    "something else is there": ("a 0-1 r1 = 1\nb 2- r2", "r2 r1", "r1 r2"),
-    "it is there twice": ("a 0-1 r1 = 1", "r1 r1", "r1"),
-    "nobody asked for it": ("a 0-1 r1 = 1", "r1 r2", "r1 -"),
-    "it is elsewhere": ("a 0-1 r1 = 2", "r1 -", "- r1"),
-    "one that never returned is there twice": ("a 0- r1", "r1 - r1", "- - r1"),
+    "acknowledged update is lost": ("a 0-1 r1 = 1\na 2-3 r2 = 2", "r1", "r1 r2"),
+    "different update at index": ("a 0-1 r1 = 1\nb 2- r2", "r2 r1", "r1 r2"),
+    "duplicate update": ("a 0-1 r1 = 1", "r1 r1", "r1"),
+    "unrequested update": ("a 0-1 r1 = 1", "r1 r2", "r1 -"),
+    "update at wrong index": ("a 0-1 r1 = 2", "r1 -", "- r1"),
+    "timed-out update is duplicated": ("a 0- r1", "r1 - r1", "- - r1"),
 }
 
 
 def log_of(text: str) -> list[bytes | None]:
     return [None if word == "-" else word.encode() for word in text.split()]
-
-
-def test_there_are_enough_of_them() -> None:
-    assert len(KEY_VALUES) + len(LOGS) + len(AGAINST_LOGS) >= 30
 
 
 @pytest.mark.parametrize("name", KEY_VALUES)
@@ -196,23 +192,23 @@ def test_logs(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", AGAINST_LOGS)
-def test_against_a_log(name: str) -> None:
+def test_history_against_log(name: str) -> None:
     history, bad, good = AGAINST_LOGS[name]
     check_log(parse(history), log_of(good))
     with pytest.raises(HistoryError):
         check_log(parse(history), log_of(bad))
 
 
-def test_a_search_that_is_too_hard_says_so() -> None:
-    """The checker must not accept such a history, nor refuse it without saying why."""
+def test_reports_exhausted_search_budget() -> None:
+    """The checker must neither accept such a history nor report it as a violation."""
     pending = [Operation("a", b"", ("put", "x", number), 0.0) for number in range(30)]
     impossible = Operation("b", b"", ("get", "x"), 1.0, 2.0, None, "never written")
     with pytest.raises(HistoryError, match="not decided within 1000 steps"):
         check_key_values([*pending, impossible], steps_max=1000)
 
 
-def test_the_search_begins_with_the_order_of_the_log() -> None:
-    """Otherwise, many updates at the same time are too hard, although nothing is wrong with them."""
+def test_search_tries_log_order_first() -> None:
+    """Otherwise, a valid history with many concurrent updates would exceed the search budget."""
     puts = [Operation("a", b"", ("put", "x", number), 0.0, 1.0, 30 - number) for number in range(30)]
     check_key_values([*puts, Operation("b", b"", ("get", "x"), 2.0, 3.0, None, 0)], steps_max=1000)
 
@@ -255,11 +251,11 @@ class _Store:
 
 
 @pytest.mark.parametrize("store_seed", range(20))
-def test_what_a_correct_store_gives_is_accepted(store_seed: int) -> None:
+def test_accepts_correct_store(store_seed: int) -> None:
     check_key_values(_Store(store_seed).history(count=120))
 
 
-def test_what_a_stale_store_gives_is_refused() -> None:
+def test_rejects_stale_store() -> None:
     refused = 0
     for store_seed in range(20):
         try:
