@@ -15,7 +15,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TextIO
+from typing import Any
 
 import zmqraft.asyncio
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -140,23 +140,17 @@ def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout: 
 # --- replica process ------------------------------------------------------------------------------------------------
 
 
-def _replica(number: int, module: str, path: str, name: str, lines: Iterable[str], output: TextIO) -> None:
+def _replica(number: int, module: str, path: str, name: str) -> None:
     random.seed(number)
     machine = getattr(import_module_at(module, path), name)()
-    for index, line in enumerate(lines, 1):
+    for index, line in enumerate(sys.stdin, 1):
         request_id = (1_800_000_000).to_bytes(4, "big") + index.to_bytes(8, "big")
         entry = LogEntry(index, 1, EntryType.STATE, request_id, bytes.fromhex(line))
         as_blocking(machine).apply_entries(EntryBatch.from_entries([entry]), 1)
         state = json.dumps(canonical(vars(machine)))
-        json.dump([hashlib.sha256(state.encode()).hexdigest(), state[:200]], output)
-        output.write("\n")
-
-
-def _main(arguments: Sequence[str]) -> None:
-    number, module, path, name = arguments
-    with shifted_clock(int(number) * _CLOCK_STEP):
-        _replica(int(number), module, path, name, sys.stdin, sys.stdout)
+        print(json.dumps([hashlib.sha256(state.encode()).hexdigest(), state[:200]]))
 
 
 if __name__ == "__main__":
-    _main(sys.argv[1:])
+    with shifted_clock(int(sys.argv[1]) * _CLOCK_STEP):
+        _replica(int(sys.argv[1]), *sys.argv[2:])

@@ -76,7 +76,7 @@ def test_rejects_non_string() -> None:
 )
 def test_wildcard_is_valid_only_for_bind(text: str, url: str) -> None:
     assert parse_bind_url(text) == url
-    with pytest.raises(ConfigurationError, match="every address"):
+    with pytest.raises(ConfigurationError, match="is a wildcard"):
         parse_url(text)
 
 

@@ -179,7 +179,7 @@ def log_of(text: str) -> list[bytes | None]:
 def test_key_values(name: str) -> None:
     bad, good = map(parse, KEY_VALUES[name])
     check_key_values(good)
-    with pytest.raises(HistoryError, match="no order"):
+    with pytest.raises(HistoryError, match="not linearizable"):
         check_key_values(bad)
 
 

@@ -84,14 +84,14 @@ class _Node(Node):
 
     module: ModuleType
     calls: _Application
-    is_altered = False
+    is_corrupted = False
 
-    def compare_often(self) -> None:
+    def shorten_check_interval(self) -> None:
         """Compare the states more often than a real node."""
         self._duties.check_interval_s = 0.5
 
     def snapshot(self) -> tuple[int, list[bytes]]:
-        if self.is_altered:
+        if self.is_corrupted:
             raise ReplicaFailedError("a fault has altered this state")
         return super().snapshot()
 
@@ -110,7 +110,7 @@ class _Node(Node):
 
         self.runner.call_soon(check)  # the caller would catch an exception
         super()._replace(index, parts, missed)
-        self.is_altered = False
+        self.is_corrupted = False
 
 
 class _Machine(Machine):
@@ -220,7 +220,7 @@ class Applications:
         self._leases: dict[str, Lease] = {}
         # The index at which all members had version 2, and the first index that version 1 could not apply.
         self._upgraded_at = self._refused_at = math.inf
-        self._has_altered = False
+        self._has_corrupted = False
         self._is_over = False
         self._numbers = itertools.count(1)
         cluster.at(random.uniform(0.0, 3.0), self._change_observer)
@@ -243,7 +243,7 @@ class Applications:
             process.id, peers, objects, runner, secret=SECRET, connect=connect, **options
         )
         node.module = module
-        node.compare_often()
+        node.shorten_check_interval()
         node.calls = _Application(node)
         for work in (self._call_commands, self._read, self._hold_lock):
             runner.start(work.__name__, work(node.calls, Random(self._random.random())))
@@ -383,15 +383,15 @@ class Applications:
         """Choose the code version for a peer's next start."""
         self.versions[peer.id] = random.choice((_OLD, _NEW, _NEW, _NEW))
 
-    def alter(self, peer: SimulatedPeer) -> bool:
+    def corrupt_state(self, peer: SimulatedPeer) -> bool:
         """Corrupt a peer's state if the other members can detect it. Return whether it was corrupted."""
         node = self._nodes[peer.id]
         members = [self._nodes[each] for each in peer.running.raft.configuration.urls if each in self._nodes]
-        if len(members) < 3 or any(each.is_altered or each.failure is not None for each in members):
+        if len(members) < 3 or any(each.is_corrupted or each.failure is not None for each in members):
             return False
         ledger: Any = node.replica.objects["Ledger"]
         ledger.notes["altered"] = node.module.Note("altered")
-        node.is_altered = self._has_altered = True
+        node.is_corrupted = self._has_corrupted = True
         return True
 
     # --- checks -------------------------------------------------------------------------------------------------------
@@ -414,10 +414,10 @@ class Applications:
             ]
             if any(schema["versions"]["Ledger"] < 2 for schema in schemas):
                 raise Violation("replicas", f"at entry {index}, version 2 is used although a member has version 1")
-        if node.is_altered:
+        if node.is_corrupted:
             return
         if node.failure is not None:
-            if self._has_altered:
+            if self._has_corrupted:
                 return  # with only two members left, the correct replica may be the one that fails
             if node.module is _NEW:
                 raise Violation("replica", f"after entry {index}, the objects of {replica.id} fail: {node.failure}")
@@ -439,10 +439,10 @@ class Applications:
         assert leader is not None
         members = [peer for peer in cluster.alive if peer.id in leader.running.raft.configuration.urls]
         # If a corrupted state was the reference for a while, the correct replicas have failed.
-        for peer in sorted(members, key=lambda peer: not self._nodes[peer.id].is_altered):
+        for peer in sorted(members, key=lambda peer: not self._nodes[peer.id].is_corrupted):
             node = self._nodes[peer.id]
-            has_lost = self._has_altered and node.failure is not None
-            if self.versions[peer.id] is _OLD or node.is_altered or has_lost:
+            has_lost = self._has_corrupted and node.failure is not None
+            if self.versions[peer.id] is _OLD or node.is_corrupted or has_lost:
                 self.versions[peer.id] = _NEW
                 cluster.kill(peer.id)
                 cluster.start(peer.id)
@@ -450,8 +450,10 @@ class Applications:
         nodes = [self._nodes[peer.id] for peer in members]
         # Detecting corruption takes a correct majority, and one member may be down permanently.
         if 2 * (len(members) - 1) > len(leader.running.raft.configuration.urls) and self._random.random() < 0.3:
-            self.alter(self._random.choice(members))
-            self._wait(lambda: not any(node.is_altered for node in nodes), "a comparison that finds the altered state")
+            self.corrupt_state(self._random.choice(members))
+            self._wait(
+                lambda: not any(node.is_corrupted for node in nodes), "a comparison that detects the corrupted state"
+            )
         self._is_over = True
         self._end_observer()
         nodes.append(self._observe(_NEW))

@@ -408,7 +408,7 @@ class Faults:
         self._start_later(victim.id, fault.duration)
 
     def _altered_state(self, fault: Fault, random: Random) -> None:
-        if self._applications is None or not self._applications.alter(self._victim(random)):
+        if self._applications is None or not self._applications.corrupt_state(self._victim(random)):
             self._retry(fault)
         else:
             self.delivered["altered state"] += 1
