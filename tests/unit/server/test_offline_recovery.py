@@ -226,7 +226,7 @@ def test_recovers_joined_peer_absent_from_settings() -> None:
     log = open_log(disk)
     log.append(batch_of(make_entry(1)))
     log.sync()
-    with pytest.raises(ConfigurationError, match="others cannot connect to it"):
+    with pytest.raises(ConfigurationError, match="is a wildcard"):
         recover_offline(settings, None, lambda _: True, fs=disk)
     log.append(EntryBatch.from_entries([config_entry(2, 3, urls("1", "2", "3", "4"))]))
     log.sync()
