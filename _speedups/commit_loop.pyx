@@ -64,7 +64,7 @@ cdef enum:
 
 cdef bytes _OK = b"\x01"
 
-cdef bytes NOBODY = constants.NOBODY
+cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
 cdef bytes UPDATES = constants.UPDATES
 cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
 
@@ -126,8 +126,8 @@ cdef bytes packed_index(int64_t index):
     return bytes_of(packed, pack_index(packed, index))
 
 
-cdef inline bint is_nobody(Route *route) noexcept:
-    """Return whether this is `NOBODY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
+cdef inline bint is_local(Route *route) noexcept:
+    """Return whether this is `LOCAL_IDENTITY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
     return route.identity_size == 4 and route.identity[0] == 0
 
 
@@ -193,7 +193,11 @@ cdef class ReplyQueue:
             position += 1
 
     def flush(self, socket, send):
-        """Send all replies. Those that are not update acknowledgments go through ``send``."""
+        """Send all replies. Those that are not update acknowledgments go through ``send``.
+
+        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
+        the high-water mark.
+        """
         cdef void *handle = handle_of(socket)
         cdef Py_ssize_t position = 0, before
         for before, frames, entries in self._others:
@@ -306,7 +310,10 @@ cdef class WaitingUpdates:
         return 0
 
     def add(self, int64_t index, bytes identity not None, bytes request_id not None, Py_ssize_t size):
-        """Register a client for the entry at ``index``, which has ``size`` bytes."""
+        """Register a client for the entry at ``index``, which has ``size`` bytes.
+
+        It replaces any earlier client for this index, but the original size is kept.
+        """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
         self.add_route(index, span_of(identity), span_of(request_id), size)
@@ -331,13 +338,13 @@ cdef class WaitingUpdates:
                         self.size -= self._others.pop(index)[2]
                     else:
                         self._release(self._slot(index))
-                if reply[0] != NOBODY:
+                if reply[0] != LOCAL_IDENTITY:
                     replies.append(reply)
         elif self._length:
             for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
                 slot = self._slot(index)
                 if slot.identity_size:
-                    if not is_nobody(slot):
+                    if not is_local(slot):
                         replies.acknowledge(slot, index if is_applied else 0)
                     if is_applied:
                         self._release(slot)
@@ -374,7 +381,7 @@ cdef class WaitingUpdates:
         """Send ``refusal`` to all waiting clients in index order, and remove them."""
         for index in self._indexes(0, 0x7FFFFFFFFFFFFFFE):
             route = self._route(index)
-            if route[0] != NOBODY:
+            if route[0] != LOCAL_IDENTITY:
                 replies.append([*route, *refusal])
         self._others.clear()
         self._length = self._live = 0
@@ -382,7 +389,12 @@ cdef class WaitingUpdates:
 
 
 cdef class Intake:
-    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`."""
+    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
+
+    Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
+    decides which updates are new. As an optimization, the compiled module consumes updates that are certainly new
+    itself, using ``find_request``, which returns the log index of a request id or None.
+    """
 
     cdef bytes _secret
     cdef Py_ssize_t _data_size_max
@@ -398,7 +410,7 @@ cdef class Intake:
     cdef uint64_t _term
     cdef int64_t _first_index
     cdef double _after_seconds, _before_seconds
-    cdef Py_ssize_t _room_count, _room_size, _others_size
+    cdef Py_ssize_t _count_left, _size_left, _others_size
     #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
     cdef readonly bint is_skipping
     #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their connections,
@@ -407,7 +419,7 @@ cdef class Intake:
     cdef readonly int flood_source
     #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A connection
     #: may be reported more than once.
-    cdef readonly list newcomers
+    cdef readonly list new_connections
     # A direct-mapped cache of the identities of authenticated connections.
     cdef uint64_t _seen[1 << SEEN_BITS]
     #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
@@ -428,7 +440,7 @@ cdef class Intake:
         self._builder = BatchBuilder()
         self._first_index = 1
         self.denied = []
-        self.newcomers = []
+        self.new_connections = []
         self.flood_source = -1
         self._grow()
 
@@ -442,16 +454,23 @@ cdef class Intake:
         *,
         double after_seconds,
         double before_seconds,
-        Py_ssize_t room_count,
-        Py_ssize_t room_size,
+        Py_ssize_t count_max,
+        Py_ssize_t size_max,
     ):
-        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``."""
+        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``.
+
+        Updates that `take` has not returned yet are kept if the term and index are unchanged.
+
+        The other arguments limit `offer`. An update is certainly new only if the timestamp of its request id is
+        strictly between the two Unix times. At most ``count_max`` updates are consumed, and none once their data has
+        reached ``size_max`` bytes.
+        """
         if term != self._term or first_index != self._first_index:
             self.close()
         self._is_open = True
         self._term, self._first_index = term, first_index
         self._after_seconds, self._before_seconds = after_seconds, before_seconds
-        self._room_count, self._room_size = room_count, room_size
+        self._count_left, self._size_left = count_max, size_max
 
     def close(self):
         """Stop collecting updates, and drop those that `take` has not returned yet."""
@@ -512,8 +531,8 @@ cdef class Intake:
             and request_id.size == REQUEST_ID_SIZE
             and self._is_secret(secret)
             and 0 < data.size <= self._data_size_max
-            and self._room_count > 0
-            and self._room_size > 0
+            and self._count_left > 0
+            and self._size_left > 0
             and self._is_new(request_id.start)
         ):
             return False
@@ -527,7 +546,7 @@ cdef class Intake:
         cdef Span update
         cdef uint64_t type_and_term
         cdef bint all_taken = True, is_last
-        cdef Span nobody = span_of(NOBODY)
+        cdef Span local = span_of(LOCAL_IDENTITY)
         if not (
             self._is_open
             and message_id.size == REQUEST_ID_SIZE
@@ -555,15 +574,15 @@ cdef class Intake:
             start = end
             if not (
                 update.size <= self._data_size_max
-                and self._room_count > 0
-                and self._room_size > 0
+                and self._count_left > 0
+                and self._size_left > 0
                 and self._is_new(entry)
             ):
                 # Consume the rest anyway, so that the client's later messages cannot overtake it.
                 all_taken = False
                 continue
             is_last = all_taken and position == count - 1
-            self._add(identity if is_last else nobody, message_id, Span(entry, REQUEST_ID_SIZE), update)
+            self._add(identity if is_last else local, message_id, Span(entry, REQUEST_ID_SIZE), update)
         return all_taken
 
     cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1:
@@ -572,12 +591,15 @@ cdef class Intake:
             self._grow()
         self._builder.add(request_id.start, STATE, self._term, data.start, data.size)
         self._table[self._bucket_of(request_id.start)] = <uint32_t> self._builder.count
-        self._room_count -= 1
-        self._room_size -= data.size
+        self._count_left -= 1
+        self._size_left -= data.size
         return self._waiting.add_route(index, identity, message_id, data.size)
 
     def offer(self, frames):
-        """Consume a message if its updates are certainly new and within the limits. Return whether it was consumed."""
+        """Consume a message if its updates are certainly new and within the limits. Return whether it was consumed.
+
+        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
+        """
         if len(frames) == UPDATES_FRAMES and frames[2] == UPDATES:
             return self._offer_many(
                 span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4]), span_of(frames[5])
@@ -587,7 +609,11 @@ cdef class Intake:
         )
 
     def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
-        """Append a new update to the batch, and register its client."""
+        """Append a new update to the batch, and register its client.
+
+        Raises:
+            LocalProtocolError: The id has the wrong size, or the data is empty. No state has changed.
+        """
         if len(request_id) != REQUEST_ID_SIZE or len(data) == 0:
             raise LocalProtocolError(
                 f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
@@ -608,7 +634,19 @@ cdef class Intake:
     # --- the socket -------------------------------------------------------------------------------------------------
 
     def drain(self, socket, count_max, size_max, allows=None):
-        """Read the available messages and `offer` each. Return those that were not consumed."""
+        """Read the available messages and `offer` each. Return those that were not consumed.
+
+        Stops after ``count_max`` messages, counting each update of a batch, or after 1024 unconsumed messages or 16 MiB
+        of them. The entries of an AppendEntries are returned separately, as a batch with first index 0. If an entry is
+        malformed, the whole message is returned as frames.
+
+        A message with a wrong secret is truncated after its fifth frame, and one larger than ``size_max`` bytes after
+        its identity. Each call skips a limited number of frames, so discarding the rest may take several calls
+        (`is_skipping`). Only the first 16 unauthenticated messages are returned; the rest count as a flood.
+
+        If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
+        frame count (at most 9). Rejected messages are listed in `denied`.
+        """
         cdef void *handle = handle_of(socket)
         cdef zmqraft_msg_t parts[APPEND_FRAMES]
         cdef Py_ssize_t taken = 0, allowed = clipped_count(count_max), message_size_max = clipped_count(size_max)
@@ -621,7 +659,7 @@ cdef class Intake:
         self._others_size = self._unauthenticated_count = self.flood_count = 0
         self.flood_source = -1
         self.denied = []
-        self.newcomers = []
+        self.new_connections = []
         self._writer = None
         while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
             self.is_skipping = more and not skip_rest(handle, &skippable)
@@ -656,7 +694,7 @@ cdef class Intake:
         return others
 
     def forget_connections(self):
-        """Clear the connection cache, so that each connection is reported in `newcomers` again."""
+        """Clear the connection cache, so that each connection is reported in `new_connections` again."""
         memset(self._seen, 0, sizeof(self._seen))
 
     cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept:
@@ -664,7 +702,7 @@ cdef class Intake:
         return count >= HEAD_FRAMES and self._is_secret(content_of(&parts[3]))
 
     cdef inline int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1:
-        """Report an authenticated connection in `newcomers`, unless it is cached."""
+        """Report an authenticated connection in `new_connections`, unless it is cached."""
         cdef uint64_t identity = 0
         if name.size == 5:
             memcpy(&identity, name.start, 5)
@@ -672,7 +710,7 @@ cdef class Intake:
         # Identities generated by libzmq start with a zero byte and are never reused.
         if (name.start[0] or bucket[0] != identity) and self._has_secret(parts, count):
             bucket[0] = identity
-            self.newcomers.append((_frame(&parts[0]), _source_of(&parts[0])))
+            self.new_connections.append((_frame(&parts[0]), _source_of(&parts[0])))
         return 0
 
     cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1:

@@ -136,7 +136,7 @@ cdef class RequestIndex:
         return self.tail - self.head + (0 if self.ahead is None else len(self.ahead))
 
     @property
-    def forgotten_until(self):
+    def expired_until(self):
         """The expiry watermark: the latest timestamp of any expired id, in seconds since the epoch.
 
         It is 0 until an id expires, and never decreases.
@@ -304,8 +304,8 @@ cdef class RequestIndex:
             return <uint64_t> index_of(self.record(self.tail - 1))
         return 0 if self.ahead is None else self.ahead.last_index()
 
-    def refuse_until(self, seconds):
-        """Advance `forgotten_until` to at least ``seconds``, for ids that expired elsewhere."""
+    def expire_until(self, seconds):
+        """Advance `expired_until` to at least ``seconds``, for ids that expired elsewhere."""
         cdef int64_t until = min(clipped(seconds), <int64_t> 0xFFFFFFFF)
         self.forgotten = max(<int64_t> self.forgotten, until)
 

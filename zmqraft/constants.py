@@ -79,7 +79,7 @@ UPDATES: Final = b"zmqraft.updates"
 UPDATES_MAX: Final = 512
 #: The placeholder client identity of updates that need no response: all but the last of a batch, and the local updates
 #: of peers, which find them in the log. No socket can have this identity.
-NOBODY: Final = b"\0own"
+LOCAL_IDENTITY: Final = b"\0own"
 #: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"
 #: Extension: a client registers which entries a consumer still needs.

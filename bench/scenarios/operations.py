@@ -118,7 +118,7 @@ class Operations:
 
     def _receiver(self, intake: Any) -> Operation:
         """Return a function that adds the updates of one loop iteration to an intake."""
-        capacity = {"room_count": ENTRY_COUNT, "room_size": 1 << 30}
+        capacity = {"count_max": ENTRY_COUNT, "size_max": 1 << 30}
 
         def receive() -> None:
             intake.open(7, 1, after_seconds=0.0, before_seconds=2.0**32, **capacity)

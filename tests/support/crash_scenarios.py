@@ -50,7 +50,7 @@ class InstallOracle(LogOracle):
         if index:
             assert log.snapshot.read(0, 10_000) == snapshot_data(index)
             assert log.snapshot.context.peers == PEERS[:3]
-            assert log.requests_forgotten_until == 1_600_000_000
+            assert log.requests_expired_until == 1_600_000_000
 
 
 #: A request id below the snapshot that only the leader's log contained.

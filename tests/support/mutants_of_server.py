@@ -133,7 +133,7 @@ SERVER = (
     RareMutant(
         "an expired request id is accepted after the clock was set back",
         "W21",
-        changed(ClientRequests, "_acceptable_times", "index.forgotten_until), latest", "0), latest"),
+        changed(ClientRequests, "_acceptable_times", "index.expired_until), latest", "0), latest"),
         f"{_UPDATES}::test_evicted_id_stays_rejected_after_clock_rollback",
     ),
     Mutant(
@@ -147,7 +147,7 @@ SERVER = (
         "W23",
         both(
             changed(ClientRequests, "_reached_limit", "if len(self._waiting) >=", "if False and len(self._waiting) >="),
-            changed(ClientRequests, "open_intake", "room_count=room_count", "room_count=1 << 20"),
+            changed(ClientRequests, "open_intake", "count_max=count_max", "count_max=1 << 20"),
         ),
         f"{_UPDATES}::test_uncommitted_updates_are_bounded",
     ),

@@ -167,9 +167,7 @@ class Peer(SimulatedPeer):
         if context.peers is not None:
             base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         configuration, at = configuration_at(index, log, base)
-        context = SnapshotContext(
-            configuration.to_value(), at, log.packed_requests(index), log.requests_forgotten_until
-        )
+        context = SnapshotContext(configuration.to_value(), at, log.packed_requests(index), log.requests_expired_until)
         frames = [entry.to_bytes() for entry in self.applied[:index]]
         snapshot = log.begin_snapshot(index, context)([_STATE, msgpack.packb(frames)])
         log.begin_compaction(snapshot)()

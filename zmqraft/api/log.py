@@ -30,7 +30,7 @@ class RequestLookup(Protocol):
     def __len__(self) -> int: ...
 
     @property
-    def forgotten_until(self) -> int:
+    def expired_until(self) -> int:
         """The latest timestamp of any id that may have been evicted, or 0. It never decreases."""
 
     @property
@@ -196,17 +196,17 @@ class LogBase(ABC):
         return self.request_index.find(request_id)
 
     @property
-    def requests_forgotten_until(self) -> int:
+    def requests_expired_until(self) -> int:
         """The latest timestamp of any request id that may have been evicted, in seconds since the epoch, or 0.
 
         An unknown id with this timestamp or an earlier one must be rejected, because its update may be in the log.
         """
-        return self.request_index.forgotten_until
+        return self.request_index.expired_until
 
     @property
     def lacks_request_ids(self) -> bool:
         """Whether the snapshot lacks request ids that the log still retains, because zmq-raft created it."""
-        return self.snapshot.requests_forgotten_until > self.requests_forgotten_until
+        return self.snapshot.requests_expired_until > self.requests_expired_until
 
     @property
     def prune_index(self) -> int:
@@ -325,7 +325,7 @@ class LogBase(ABC):
 
         If the log contains the snapshot's last entry with the same term, this is a compaction: later entries and all
         request ids are retained. Otherwise the whole log is discarded, and only the request ids and
-        ``requests_forgotten_until`` of the snapshot's context remain. The snapshot's index must therefore be above the
+        ``requests_expired_until`` of the snapshot's context remain. The snapshot's index must therefore be above the
         commit index.
 
         It is safe to call this while `prepare` or a function from `begin_compaction` or `begin_prune` is running.

@@ -24,14 +24,14 @@ class SnapshotContext:
         peers_index: The index of its CONFIG entry, or 0 if there is none.
         request_ids: One 20-byte record per entry, oldest first: the 12-byte request id, then the index as a
             little-endian 64-bit integer.
-        requests_forgotten_until: Ids with a timestamp up to this one, in seconds since the epoch, may be missing.
+        requests_expired_until: Ids with a timestamp up to this one, in seconds since the epoch, may be missing.
         is_zmqraft: Whether all members were known to run zmqraft when the snapshot was taken.
     """
 
     peers: PeersValue | None = None
     peers_index: int = 0
     request_ids: bytes = b""
-    requests_forgotten_until: int = 0
+    requests_expired_until: int = 0
     is_zmqraft: bool = False
 
     @classmethod
@@ -44,7 +44,7 @@ class SnapshotContext:
         Returns:
             A context that treats every request id up to that time as possibly missing.
         """
-        return cls(requests_forgotten_until=now_seconds)
+        return cls(requests_expired_until=now_seconds)
 
 
 class SnapshotBase(ABC):
@@ -71,9 +71,9 @@ class SnapshotBase(ABC):
         return SnapshotContext()
 
     @property
-    def requests_forgotten_until(self) -> int:
+    def requests_expired_until(self) -> int:
         """Ids with a timestamp up to this one, in seconds since the epoch, may be missing from `context`."""
-        return self.context.requests_forgotten_until
+        return self.context.requests_expired_until
 
     def chunks(self, size: int = _CHUNK_SIZE) -> Iterator[bytes]:
         """Iterate over the data.

@@ -252,7 +252,7 @@ class Protocols:
         "SnapshotRequests",
         constants.SNAPSHOT_REQUESTS,
         "",
-        "snapshot_index:uint requests_forgotten_until:uint request_ids:bytes removed:string*",
+        "snapshot_index:uint requests_expired_until:uint request_ids:bytes removed:string*",
     )
     #: Extension: the leader's commit index, for a follower that has all entries up to it. No response.
     COMMIT_NOTICE: Final = FramesProtocol(

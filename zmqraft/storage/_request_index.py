@@ -1,7 +1,7 @@
 """Map request ids to log indexes for deduplication. Pure-Python fallback for _speedups/request_index.pyx.
 
 One invariant prevents duplicate writes, whatever the clocks do: every id ever added is either still indexed, or its
-timestamp is at or below the watermark `RequestIndex.forgotten_until`, which never decreases. A leader accepts an
+timestamp is at or below the watermark `RequestIndex.expired_until`, which never decreases. A leader accepts an
 unknown id only if its timestamp is above the watermark.
 
 Ids expire as entries are added, once they are old relative to both the newest ids and the local clock. Neither a client
@@ -59,7 +59,7 @@ class RequestIndex:
         clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
     """
 
-    __slots__ = ("_ahead", "_forgotten_until", "_indexes", "_order", "_ttl", "clock", "count_max", "ttl_ms")
+    __slots__ = ("_ahead", "_expired_until", "_indexes", "_order", "_ttl", "clock", "count_max", "ttl_ms")
 
     def __init__(
         self, ttl_ms: int | None = None, count_max: int | None = None, clock: Callable[[], float] | None = None
@@ -75,18 +75,18 @@ class RequestIndex:
         # Far-future ids from a wrong clock, moved here when they reach the head of the queue. Expiring them would
         # reject every write until their timestamp; leaving them at the head would block expiry of all others.
         self._ahead: RequestIndex | None = None
-        self._forgotten_until = 0
+        self._expired_until = 0
 
     def __len__(self) -> int:
         return len(self._order) + (0 if self._ahead is None else len(self._ahead))
 
     @property
-    def forgotten_until(self) -> int:
+    def expired_until(self) -> int:
         """The expiry watermark: the latest timestamp of any expired id, in seconds since the epoch.
 
         It is 0 until an id expires, and never decreases.
         """
-        return self._forgotten_until
+        return self._expired_until
 
     @property
     def newest_seconds(self) -> int | None:
@@ -139,7 +139,7 @@ class RequestIndex:
             is_full = self.count_max is not None and len(order) > self.count_max
             if seconds + self._ttl < earliest or (is_full and seconds + _WINDOW_MIN < earliest):
                 # At least 1, because 0 means that nothing has expired.
-                self._forgotten_until = max(self._forgotten_until, seconds, 1)
+                self._expired_until = max(self._expired_until, seconds, 1)
                 del self._indexes[order.popleft()]
             elif seconds > latest + self._ttl:
                 if self._ahead is None:
@@ -206,9 +206,9 @@ class RequestIndex:
             return self._indexes[self._order[-1]]
         return 0 if self._ahead is None else self._ahead._last_index
 
-    def refuse_until(self, seconds: int) -> None:
-        """Advance `forgotten_until` to at least ``seconds``, for ids that expired elsewhere."""
-        self._forgotten_until = max(self._forgotten_until, min(to_index(seconds), _SECONDS_MAX))
+    def expire_until(self, seconds: int) -> None:
+        """Advance `expired_until` to at least ``seconds``, for ids that expired elsewhere."""
+        self._expired_until = max(self._expired_until, min(to_index(seconds), _SECONDS_MAX))
 
     def find(self, request_id: bytes) -> int | None:
         """Return the index of the first entry with this id, or None."""

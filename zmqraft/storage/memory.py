@@ -99,7 +99,7 @@ class MemoryLog(IndexedLog):
     ) -> None:
         snapshot = snapshot or MemorySnapshot()
         requests = RequestIndex(request_id_ttl, request_id_cache_max, clock)
-        requests.refuse_until(snapshot.context.requests_forgotten_until)
+        requests.expire_until(snapshot.context.requests_expired_until)
         requests.add_packed(snapshot.context.request_ids, snapshot.index)
         super().__init__("the log in memory", LogIndexes(requests), snapshot, snapshot.index)
         self._frames: list[bytes] = []
@@ -223,7 +223,7 @@ class MemoryLog(IndexedLog):
         # Request ids below the snapshot survive, as they do on disk.
         old = self.request_index
         requests = log._indexes.requests = RequestIndex(old.ttl_ms, old.count_max, old.clock)
-        requests.refuse_until(old.forgotten_until)
+        requests.expire_until(old.expired_until)
         requests.add_packed(old.packed(log.last_index), log.last_index)
         frames = self._durable_frames[log.last_index - self._snapshot.index :]
         if frames:

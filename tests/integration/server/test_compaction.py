@@ -169,7 +169,7 @@ def test_defers_compaction_for_zmq_raft_members(settings: Settings, capsys: pyte
         wait_for(lambda: len(again.lines) == len(machine.lines), "everything to be applied")
         assert again.restored == [11]
         # Otherwise the peer would reject every new update until that time.
-        assert peer.engine.log.requests_forgotten_until < time.time()
+        assert peer.engine.log.requests_expired_until < time.time()
 
 
 def test_rejects_update_with_evicted_request_id(settings: Settings) -> None:

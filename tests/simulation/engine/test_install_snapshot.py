@@ -93,7 +93,7 @@ def test_zmq_raft_follower_gets_snapshot_without_context() -> None:
     data = b"".join(frames[9] for frames in chunks)
     assert data == leader.log.snapshot.read(0, leader.log.snapshot.size) == behind.log.snapshot.read(0, 1 << 30)
     # The snapshot had no request ids, so the peer rejects older requests as possible duplicates.
-    assert behind.log.requests_forgotten_until >= cluster.wall - 60
+    assert behind.log.requests_expired_until >= cluster.wall - 60
 
 
 def test_peer_added_again_before_transfer_starts() -> None:

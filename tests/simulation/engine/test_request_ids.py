@@ -117,7 +117,7 @@ def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster) -
     assert INSTALL_SNAPSHOT in {frames[1] for _, _, frames in cluster.sent}
     cluster.change_reply = None
     cluster.run_until(lambda: behind.log.snapshot.index == leader.log.snapshot.index, 2.0)
-    assert (behind.log.find_request(request_id), behind.log.requests_forgotten_until) == (2, 0)
+    assert (behind.log.find_request(request_id), behind.log.requests_expired_until) == (2, 0)
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
@@ -252,6 +252,6 @@ def test_flood_of_future_ids_does_not_block_updates() -> None:
     run_with_load(cluster)
     assert retry(cluster, flood[0]) == 2
     # A snapshot for a joining peer does not move the lower bound into the future either.
-    forgotten_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
-    assert forgotten_until <= cluster.wall
+    expired_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
+    assert expired_until <= cluster.wall
     assert all(request_id in listed for request_id in flood)

@@ -77,7 +77,7 @@ class Leader:
         self.intake = loop.Intake(SECRET, 1000, self.waiting, self.known.get if index is None else index.find)
 
     def open(self, term: int = 7, first_index: int = 1, **changes: Any) -> None:
-        limits = {"after_seconds": NOW - 100.0, "before_seconds": NOW + 100.0, "room_count": 100, "room_size": 10_000}
+        limits = {"after_seconds": NOW - 100.0, "before_seconds": NOW + 100.0, "count_max": 100, "size_max": 10_000}
         self.intake.open(term, first_index, **(limits | changes))
 
     def add(self, message: list[bytes]) -> None:
@@ -130,7 +130,7 @@ def test_batch_survives_only_same_term_and_index(loop: ModuleType) -> None:
 
 def test_batch_with_many_ids(loop: ModuleType) -> None:
     leader = Leader(loop)
-    leader.open(room_count=10_000, room_size=10**9)
+    leader.open(count_max=10_000, size_max=10**9)
     ids = [new_request_id(NOW) for _ in range(5000)]
     for request_id in ids:
         leader.add(update(request_id))
@@ -343,14 +343,14 @@ def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> Non
         missing = 22
         while missing:
             missing -= len(intake.drain(router, 3, SIZE_MAX))
-            known += intake.newcomers
+            known += intake.new_connections
             assert intake.flood_source == -1
         assert len({*known}) == len(known) == 2
         while intake.flood_source == -1:
             for _ in range(100):
                 dealer.send_multipart([b"\1", b"^", b"wrong"])
             intake.drain(router, 1000, SIZE_MAX)
-            assert intake.newcomers == []
+            assert intake.new_connections == []
         assert intake.flood_source in [descriptor for _, descriptor in known]
         for dealer in dealers:
             dealer.close(0)

@@ -364,7 +364,7 @@ def test_restart_retains_future_request_ids() -> None:
     now = SimulatedDisk().now_seconds()
     entries = [LogEntry(n, 1, EntryType.STATE, new_request_id(now + 890 * n), b"x") for n in range(1, 100)]
     with contextlib.closing(open_log(disk_with(entries))) as log:
-        assert (log.requests_forgotten_until, log.find_request(entries[0].request_id)) == (0, 1)
+        assert (log.requests_expired_until, log.find_request(entries[0].request_id)) == (0, 1)
 
 
 def test_resets_snapshot_with_future_timestamp() -> None:
@@ -376,6 +376,6 @@ def test_resets_snapshot_with_future_timestamp() -> None:
         log.compact(snapshot)
     assert disk.kind(dict(recover(disk).copies)["/data/snap"]) == "file"
     with contextlib.closing(open_log(disk)) as log:
-        assert log.requests_forgotten_until == now - 1
+        assert log.requests_expired_until == now - 1
         assert (log.snapshot.context.request_ids, b"".join(log.snapshot.chunks())) == (context.request_ids, b"state")
     assert not recover(disk).is_new

@@ -126,7 +126,7 @@ def test_request_ids_load_from_snapshot() -> None:
     for _ in range(2):
         log = open_log(other)
         assert [log.find_request(make_entry(index).request_id) for index in range(1, 9)] == [*range(1, 8), None]
-        assert (log.prune_index, log.requests_forgotten_until) == (0, 1234)
+        assert (log.prune_index, log.requests_expired_until) == (0, 1234)
         assert log.snapshot.context == context
         log.append(batch_of(make_entry(log.last_index + 1, 1, b"x")))
         log.sync()

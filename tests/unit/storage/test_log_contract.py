@@ -166,7 +166,7 @@ def test_request_id_limit_survives_restart() -> None:
     entries = [make_entry(index) for index in range(1, 101)]
     for log in logs:
         log.append(batch_of(*entries[:60]))
-        assert log.requests_forgotten_until == 0
+        assert log.requests_expired_until == 0
         log.append(batch_of(*entries[60:]))
         log.sync()
     log, memory_log = logs
@@ -174,7 +174,7 @@ def test_request_id_limit_survives_restart() -> None:
     assert isinstance(memory_log, MemoryLog)
     for log in (FileLog.open("/data/log", "/data/snap", fs=disk, request_id_cache_max=5), memory_log.crash()):
         # Ids that were at most a minute old at entries 81 to 96 stay.
-        assert log.requests_forgotten_until == int.from_bytes(entries[19].request_id[:4], "big")
+        assert log.requests_expired_until == int.from_bytes(entries[19].request_id[:4], "big")
         assert [log.find_request(entry.request_id) for entry in entries] == [None] * 20 + [*range(21, 101)]
         assert log.prune_index == 20
         log.close()

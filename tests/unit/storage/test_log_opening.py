@@ -354,7 +354,7 @@ def test_open_expires_same_ids_as_append(tmp_path: Path) -> None:
     for _ in range(2):
         log = FileLog.open(tmp_path / "log", tmp_path / "snap", request_id_ttl=9500)
         # The times of entries 33 to 48 decide at entry 48.
-        assert (log.prune_index, log.requests_forgotten_until) == (22, 1_700_000_022)
+        assert (log.prune_index, log.requests_expired_until) == (22, 1_700_000_022)
         assert log.find_request(make_entry(22).request_id) is None
         assert log.find_request(make_entry(23).request_id) == 23
         log.close()
@@ -364,14 +364,14 @@ def test_zmq_raft_snapshot_advances_expiry_watermark(tmp_path: Path) -> None:
     """The snapshot has no request ids, so any older id could be a duplicate and is rejected."""
     SnapshotFile.create(tmp_path / "snap", 20, 1).close()
     before = open_log(tmp_path)
-    assert before.requests_forgotten_until == 0
+    assert before.requests_expired_until == 0
     before.close()
     content = without_segment((tmp_path / "snap").read_bytes(), b"CRCS")
     (tmp_path / "snap").write_bytes(content)
     created_at = int(time.time())
     for _ in range(2):
         log = open_log(tmp_path)
-        assert created_at - 60 <= log.requests_forgotten_until <= created_at + 1
+        assert created_at - 60 <= log.requests_expired_until <= created_at + 1
         log.close()
 
 

@@ -150,7 +150,7 @@ def test_skips_corruption_below_snapshot(closed: bool, caplog: pytest.LogCapture
             if first is None or first not in indexes:
                 assert log.find_request(entry.request_id) == first
             elif log.find_request(entry.request_id) is None:
-                assert request_id_seconds(entry.request_id) <= log.requests_forgotten_until
+                assert request_id_seconds(entry.request_id) <= log.requests_expired_until
         log.close()
         known.close()
     for index in (41, 50):

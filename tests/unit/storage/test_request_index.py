@@ -40,7 +40,7 @@ def test_id_is_indexed_or_below_expiry_watermark(impl: Implementation, seed: int
     random = Random(seed)
     index = impl.RequestIndex(TTL_S * 1000, count_max)
     added: list[tuple[bytes, int]] = []
-    now, last, forgotten_until = NOW, 0, 0
+    now, last, expired_until = NOW, 0, 0
     for _ in range(300):
         now += random.choice([0, 1, 10, 100])
         if random.random() < 0.8:
@@ -55,11 +55,11 @@ def test_id_is_indexed_or_below_expiry_watermark(impl: Implementation, seed: int
             last = random.randint(max(last - 10, 0), last)
             index.truncate_after(last)
             added = [(request_id, at) for request_id, at in added if at <= last]
-        assert index.forgotten_until >= forgotten_until
-        forgotten_until = index.forgotten_until
+        assert index.expired_until >= expired_until
+        expired_until = index.expired_until
         indexed = [(request_id, at) for request_id, at in added if index.find(request_id) == at]
         expired = {request_id for request_id, _ in added} - {request_id for request_id, _ in indexed}
-        assert all(int.from_bytes(request_id[:4], "big") <= forgotten_until for request_id in expired)
+        assert all(int.from_bytes(request_id[:4], "big") <= expired_until for request_id in expired)
         assert len(index) == len(indexed)
         assert index.packed(last) == _pack(indexed)
 
@@ -98,34 +98,34 @@ def add(impl: Implementation, index: Any, *seconds: int) -> None:
 def test_expiry_requires_sixteen_newer_ids(impl: Implementation) -> None:
     index = impl.RequestIndex(TTL_S * 1000)
     add(impl, index, *range(16))
-    assert (len(index), index.prune_index(16), index.forgotten_until, index.newest_seconds) == (16, 0, 0, NOW + 15)
+    assert (len(index), index.prune_index(16), index.expired_until, index.newest_seconds) == (16, 0, 0, NOW + 15)
     # Some of these timestamps are outliers.
     add(impl, index, *[10 * TTL_S] * 15, 16)
     add(impl, index, *[-10 * TTL_S], *[TTL_S + 8] * 15)
-    assert (len(index), index.forgotten_until) == (48, 0)
+    assert (len(index), index.expired_until) == (48, 0)
     add(impl, index, *[TTL_S + 8] * 15)
-    assert (len(index), index.forgotten_until) == (63, 0)
+    assert (len(index), index.expired_until) == (63, 0)
     add(impl, index, TTL_S + 8)
-    assert (index.prune_index(64), index.forgotten_until) == (8, NOW + 7)
+    assert (index.prune_index(64), index.expired_until) == (8, NOW + 7)
 
 
 def test_ttl_rounds_up_to_seconds(impl: Implementation) -> None:
     index = impl.RequestIndex(1001)
     add(impl, index, *[0] * 16, *[2] * 16)
-    assert (len(index), index.forgotten_until) == (32, 0)
+    assert (len(index), index.expired_until) == (32, 0)
     add(impl, index, *[3] * 16)
-    assert (len(index), index.forgotten_until) == (32, NOW)
+    assert (len(index), index.expired_until) == (32, NOW)
 
 
 def test_count_limit_keeps_at_least_one_minute(impl: Implementation) -> None:
     index = impl.RequestIndex(TTL_S * 1000, 20)
     assert (index.ttl_ms, index.count_max) == (TTL_S * 1000, 20)
     add(impl, index, *[0] * 64, *[60] * 64)
-    assert (len(index), index.forgotten_until) == (128, 0)
+    assert (len(index), index.expired_until) == (128, 0)
     add(impl, index, *[61] * 16)
-    assert (len(index), index.forgotten_until) == (80, NOW)
+    assert (len(index), index.expired_until) == (80, NOW)
     add(impl, index, *range(300, 460, 10))
-    assert (len(index), index.forgotten_until) == (20, NOW + 61)
+    assert (len(index), index.expired_until) == (20, NOW + 61)
 
 
 def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
@@ -136,7 +136,7 @@ def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
     index.add(impl.batch_of(*(entry(number, request_id) for number, request_id in enumerate(ids, 3))))
     assert index.find(request_id_at(NOW + 10**8, 2)) == 2
     # The sixteen newest ids begin with the one of entry 993.
-    assert (len(index), index.prune_index(1008), index.forgotten_until) == (117, 892, NOW + 8920)
+    assert (len(index), index.prune_index(1008), index.expired_until) == (117, 892, NOW + 8920)
     assert index.latest_seconds(1008) == index.newest_seconds == NOW + 10080
     assert index.latest_seconds(950) == NOW + 9500
     assert index.packed(900, NOW + 8990) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[897], 900)])
@@ -152,7 +152,7 @@ def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
 def test_no_expiry_without_ttl(impl: Implementation) -> None:
     index = impl.RequestIndex(None, 3)
     add(impl, index, *range(0, 10**9, 10**7))
-    assert (len(index), index.forgotten_until) == (100, 0)
+    assert (len(index), index.expired_until) == (100, 0)
 
 
 @pytest.mark.parametrize("limit", [0, -1, True, 1.0, "3"])
@@ -244,7 +244,7 @@ def test_compiled_matches_fallback(build: str, seed: int) -> None:
             last += 20
         elif kind < 0.911:
             until = random.choice(HOSTILE) if hostile else now - 500
-            calls = [(index.refuse_until, (until,)) for index in indexes]
+            calls = [(index.expire_until, (until,)) for index in indexes]
         elif kind < 0.999:
             calls = [(index.prune_index, (last,)) for index in indexes]
         else:
@@ -258,7 +258,7 @@ def test_compiled_matches_fallback(build: str, seed: int) -> None:
         expected, got = (outcome(lambda: call(*arguments)) for call, arguments in calls)  # noqa: B023
         assert got == expected, f"operation {operation} of seed {seed}"
         states = [
-            (len(index), index.forgotten_until, index.newest_seconds, index.prune_index(-1), index.count_max)
+            (len(index), index.expired_until, index.newest_seconds, index.prune_index(-1), index.count_max)
             for index in indexes
         ]
         assert states[0] == states[1], f"operation {operation} of seed {seed}"
@@ -279,9 +279,9 @@ def test_packed_round_trip(impl: Implementation) -> None:
     other = impl.RequestIndex()
     other.add_packed(records, 5)
     assert [other.find(entry.request_id) for entry in entries] == [1, 2, 3, 4, 5, None, None, None]
-    other.refuse_until(1001)
-    other.refuse_until(7)
-    assert other.forgotten_until == 1001
+    other.expire_until(1001)
+    other.expire_until(7)
+    assert other.expired_until == 1001
     for bad, part in ((records[:-1], "have 20 bytes each, not 119"), (records, "of entry 1 does not follow .* 5")):
         with pytest.raises(ValueError, match=part):
             other.add_packed(bad, 100)

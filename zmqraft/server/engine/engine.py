@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from zmqraft import constants
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
-from zmqraft.constants import NOBODY
+from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, RemoteProtocolError
@@ -317,7 +317,7 @@ class Engine:
         if self.raft.is_leader:
             intake = self.open_intake(now, wall_seconds)
             for request_id, data in updates:
-                message = [NOBODY, request_id, constants.REQUEST_UPDATE, self.settings.secret, data]
+                message = [LOCAL_IDENTITY, request_id, constants.REQUEST_UPDATE, self.settings.secret, data]
                 if not intake.offer(message):
                     self.receive_other(message, None, now)
         elif self.accepts_local_updates:

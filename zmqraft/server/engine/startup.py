@@ -75,7 +75,7 @@ def _is_configuration_known(log: LogBase) -> bool:
     Such snapshots have an unknown context; see `SnapshotContext.unknown`.
     """
     context = log.snapshot.context
-    is_missing = context.peers is None and context.requests_forgotten_until > 0
+    is_missing = context.peers is None and context.requests_expired_until > 0
     return not is_missing or any(index >= log.first_index for index in log.config_indexes())
 
 

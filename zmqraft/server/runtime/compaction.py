@@ -386,8 +386,8 @@ class Compactor:
             peers, at = None, 0
         request_ids = yield from self._pack_requests(index)
         # Read this last, to account for ids that were evicted during the copy.
-        forgotten_until = self._log.requests_forgotten_until
-        return SnapshotContext(peers, at, request_ids, forgotten_until, is_zmqraft=not self._engine.zmq_raft_members())
+        expired_until = self._log.requests_expired_until
+        return SnapshotContext(peers, at, request_ids, expired_until, is_zmqraft=not self._engine.zmq_raft_members())
 
     # --- external snapshots -------------------------------------------------------------------------------------------
 

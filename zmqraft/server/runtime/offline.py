@@ -195,7 +195,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     if view is None:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
     members, at = configuration_at(index, log, (configuration, at))
-    context = SnapshotContext(members.to_value(), at, log.packed_requests(index), log.requests_forgotten_until)
+    context = SnapshotContext(members.to_value(), at, log.packed_requests(index), log.requests_expired_until)
     snapshot = log.begin_snapshot(index, context)(rechunk(view))
     log.sync()
     log.begin_compaction(snapshot)()
@@ -365,7 +365,7 @@ def _future_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
             contextlib.suppress(FileNotFoundError, CorruptionError),
             contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
         ):
-            if snapshot.requests_forgotten_until > fs.now_seconds() + 1:
+            if snapshot.requests_expired_until > fs.now_seconds() + 1:
                 found.append(path)
     return tuple(found)
 
@@ -400,7 +400,7 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) ->
     copies = tuple((path, _back_up(settings, path, fs)) for path in plan.files)
     for path in plan.future_snapshots:
         with contextlib.closing(SnapshotFile.open(path, fs=fs)) as old:
-            context = replace(old.context, requests_forgotten_until=int(fs.now_seconds()) - 1)
+            context = replace(old.context, requests_expired_until=int(fs.now_seconds()) - 1)
             SnapshotFile.create(path, old.index, old.term, old.chunks(), fs=fs, context=context).close()
     peers, request_id = plan.after.to_value(), new_request_id(fs.now_seconds())
     with (

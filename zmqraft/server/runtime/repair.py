@@ -222,7 +222,7 @@ def begin_snapshot(
     """Start replacing the snapshot of a corrupt log with the leader's snapshot.
 
     ``configuration`` is ``(index, peers)`` at the snapshot's index, and ``requests`` is
-    ``(forgotten_until, packed ids)``, if the leader sent them. Without the request ids, deduplication depends on this
+    ``(expired_until, packed ids)``, if the leader sent them. Without the request ids, deduplication depends on this
     machine's clock being correct.
 
     Returns:
@@ -230,7 +230,7 @@ def begin_snapshot(
     """
     context = SnapshotContext.unknown(int(fs.now_seconds()))
     if requests is not None:
-        context = SnapshotContext(requests_forgotten_until=requests[0], request_ids=requests[1])
+        context = SnapshotContext(requests_expired_until=requests[0], request_ids=requests[1])
     peers_index, peers = configuration or (state.peers_index or 0, state.peers)
     # The configuration in the state file is valid if it is not newer than the snapshot and the log matches there.
     is_known = configuration is not None or (

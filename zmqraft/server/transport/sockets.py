@@ -235,7 +235,7 @@ class PeerSockets:
             now, wall_seconds = time.monotonic(), time.time()
             intake = engine.open_intake(now, wall_seconds)
             others = intake.drain(self.router, _DRAIN_MAX, self._message_size_max, allows)
-            for identity, descriptor in intake.newcomers:
+            for identity, descriptor in intake.new_connections:
                 limits.mark_authenticated(descriptor, identity)
             if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
                 self._must_check_sizes = False

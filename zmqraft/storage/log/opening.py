@@ -309,7 +309,7 @@ def _infer_term(file: IndexFile, index: int, least: int, expected: int) -> int:
 def _add_requests(contents: LogContents, snapshot: SnapshotBase, last_index: int) -> None:
     """Index the snapshot's request ids for the entries up to ``last_index``, which are in no file."""
     context = snapshot.context
-    contents.requests.refuse_until(context.requests_forgotten_until)
+    contents.requests.expire_until(context.requests_expired_until)
     try:
         contents.requests.add_packed(context.request_ids, last_index)
     except ValueError as error:
@@ -322,12 +322,12 @@ def _expire_unreadable(requests: RequestIndex, snapshot: SnapshotBase, corrupt: 
     This covers the ``corrupt`` entries below the snapshot, and entries that are in no file.
     """
     if isinstance(snapshot, SnapshotFile):
-        requests.refuse_until(snapshot.requests_unknown_until)
+        requests.expire_until(snapshot.requests_unknown_until)
     # An id missing from a zmqraft snapshot had already expired when the snapshot was taken.
     known = snapshot.context.request_ids if corrupt else b""
     for start in range(0, len(known), _PACKED_SIZE):
         if int.from_bytes(known[start + REQUEST_ID_SIZE : start + _PACKED_SIZE], "little") in corrupt:
-            requests.refuse_until(request_id_seconds(known[start : start + REQUEST_ID_SIZE]))
+            requests.expire_until(request_id_seconds(known[start : start + REQUEST_ID_SIZE]))
 
 
 def discard_log(

@@ -53,8 +53,8 @@ def check_receivable(current: SnapshotBase, index: int, term: int, size: int, co
         raise ValueError(
             f"a snapshot up to entry {index} cannot contain the configuration of entry {context.peers_index}"
         )
-    if not 0 <= context.requests_forgotten_until <= INTEGER_MAX:
-        raise ValueError(f"a timestamp must be 0 to {INTEGER_MAX} s, not {context.requests_forgotten_until}")
+    if not 0 <= context.requests_expired_until <= INTEGER_MAX:
+        raise ValueError(f"a timestamp must be 0 to {INTEGER_MAX} s, not {context.requests_expired_until}")
     RequestIndex().add_packed(context.request_ids, index)
 
 
@@ -65,8 +65,8 @@ def encode_context(context: SnapshotContext) -> bytes:
         peers = check_peers(context.peers)
         value = {"index": context.peers_index, "peers": peers, "ours": context.is_zmqraft}
         parts.append(encode_segment(_CONF, encode_json(value)))
-    if context.request_ids or context.requests_forgotten_until:
-        head = _REQS_HEAD.pack(_VERSION, context.requests_forgotten_until)
+    if context.request_ids or context.requests_expired_until:
+        head = _REQS_HEAD.pack(_VERSION, context.requests_expired_until)
         parts.append(encode_segment(_REQS, head + context.request_ids))
     return b"".join(parts)
 
@@ -103,11 +103,11 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
             raise corruption_error(
                 path, f"bad configuration at offset {segment.offset}: {error}", segment.offset
             ) from None
-    request_ids, forgotten_until = b"", 0
+    request_ids, expired_until = b"", 0
     if (segment := segments.get(_REQS)) is not None:
         data = read(segment.length, segment.offset)
         if len(data) < _REQS_HEAD.size or _REQS_HEAD.unpack_from(data)[0] != _VERSION:
             raise corruption_error(path, f"bad request ids at offset {segment.offset}", segment.offset)
-        forgotten_until = _REQS_HEAD.unpack_from(data)[1]
+        expired_until = _REQS_HEAD.unpack_from(data)[1]
         request_ids = data[_REQS_HEAD.size :]
-    return SnapshotContext(peers, peers_index, request_ids, forgotten_until, is_zmqraft)
+    return SnapshotContext(peers, peers_index, request_ids, expired_until, is_zmqraft)

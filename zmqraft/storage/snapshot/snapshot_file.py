@@ -93,7 +93,7 @@ class SnapshotFile(SnapshotBase):
         self.has_checksum = False
         # The CRC32C of each block of data when the snapshot was opened or written.
         self._blocks = array("I")
-        self._requests_forgotten_until = 0
+        self._requests_expired_until = 0
 
     @classmethod
     def open(cls, path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> SnapshotFile:
@@ -185,7 +185,7 @@ class SnapshotFile(SnapshotBase):
             self._verify_checksum(segment.offset, data_crc)
         # Decode the context eagerly, so that corruption is detected on opening.
         context = decode_context(self.path, self._segments, self._read_segment)
-        self._requests_forgotten_until = max(context.requests_forgotten_until, self.requests_unknown_until)
+        self._requests_expired_until = max(context.requests_expired_until, self.requests_unknown_until)
 
     def _read_segment(self, size: int, offset: int) -> bytes:
         return self._fs.pread(self._open_handle(), size, offset)
@@ -265,8 +265,8 @@ class SnapshotFile(SnapshotBase):
             return decode_context(self.path, self._segments, self._read_segment)
 
     @property
-    def requests_forgotten_until(self) -> int:
-        return self._requests_forgotten_until
+    def requests_expired_until(self) -> int:
+        return self._requests_expired_until
 
     def read(self, offset: int, size: int) -> bytes:
         length = min(size, self.size - offset)

@@ -100,7 +100,7 @@ class LogContract(ABC):
     def _run_expiry(self, random: Random, name: str) -> None:
         log = self.open_log(name)
         entries: list[LogEntry] = []
-        now, forgotten_until = 1_700_000_000, 0
+        now, expired_until = 1_700_000_000, 0
         for _ in range(30):
             now += random.choice([0, 1, 100, 3600, 40_000])
             for _ in range(random.choice([1, 5, 20])):
@@ -114,14 +114,14 @@ class LogContract(ABC):
             if random.random() < 0.2:
                 log.sync()
                 log = self.open_log(name)
-                forgotten_until = 0
-            check(log.requests_forgotten_until >= forgotten_until, True, "requests_forgotten_until does not decrease")
-            forgotten_until = log.requests_forgotten_until
+                expired_until = 0
+            check(log.requests_expired_until >= expired_until, True, "requests_expired_until does not decrease")
+            expired_until = log.requests_expired_until
             for entry in entries:
                 index_found = log.find_request(entry.request_id)
                 if index_found is None:
                     seconds = int.from_bytes(entry.request_id[:4], "big")
-                    check(seconds <= forgotten_until, True, f"the id of {entry} is expired")
+                    check(seconds <= expired_until, True, f"the id of {entry} is expired")
                 else:
                     check(index_found, entry.index, f"find_request of {entry}")
         log.close()
@@ -415,7 +415,7 @@ class LogContract(ABC):
                 check(log.find_request(known), 11, f"an id from the snapshot {what}")
                 check(log.find_request(entries[3].request_id), None, f"an id from the replaced log {what}")
                 check(
-                    (log.prune_index, log.requests_forgotten_until),
+                    (log.prune_index, log.requests_expired_until),
                     (10, 1_600_000_000),
                     f"prune_index and the watermark {what}",
                 )
@@ -436,7 +436,7 @@ class LogContract(ABC):
         log.install(_receive_snapshot(log, 9, 2, b"", SnapshotContext.unknown(1_700_000_100)))
         for _ in range(2):
             check((log.last_index, log.snapshot.context.peers), (9, None), "last_index, the configuration")
-            check(log.requests_forgotten_until, 1_700_000_100, "requests_forgotten_until")
+            check(log.requests_expired_until, 1_700_000_100, "requests_expired_until")
             check(log.find_request(make_entry(1).request_id), None, "an id from the replaced log")
             log = self.open_log("without context")
         log.close()

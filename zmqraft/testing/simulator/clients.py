@@ -292,7 +292,7 @@ class SimulatedClient:
             del self._pending[pending.message_id]
             self.refused += 1
             is_legitimate = pending.may_be_refused or self._cluster.has_skewed_request_ids
-            if not is_legitimate and self._cluster.peers[peer_id].log.requests_forgotten_until <= 1:
+            if not is_legitimate and self._cluster.peers[peer_id].log.requests_expired_until <= 1:
                 raise Violation(
                     "refused", f"{peer_id} rejects update {pending.message_id.hex()} with a valid timestamp"
                 )

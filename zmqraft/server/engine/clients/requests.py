@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from zmqraft import constants
 from zmqraft.api import LogBase
-from zmqraft.constants import NOBODY
+from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, Protocols, request_id_seconds
@@ -166,7 +166,7 @@ class ClientRequests:
         return True
 
     def _reply(self, identity: bytes, message_id: bytes, frames: Sequence[bytes]) -> None:
-        if identity != NOBODY:
+        if identity != LOCAL_IDENTITY:
             self.replies.append([identity, message_id, *frames])
 
     # --- updates ----------------------------------------------------------------------------------------------------
@@ -202,12 +202,12 @@ class ClientRequests:
             self._redirect(identity, message_id, len(updates))
             return
         ids = [update.request_id for update in updates]
-        client = identity if peer_id is None else NOBODY
-        if peer_id is None or not self.intake.offer([NOBODY, ids[0], *frames[:4]]):
+        client = identity if peer_id is None else LOCAL_IDENTITY
+        if peer_id is None or not self.intake.offer([LOCAL_IDENTITY, ids[0], *frames[:4]]):
             for update in updates:
                 is_small = len(update.data) <= self._settings.max_log_entry_data_size
                 if is_small and self._find_request(update.request_id) is None:
-                    self._add_update(client, update.request_id, update.data, NOBODY)
+                    self._add_update(client, update.request_id, update.data, LOCAL_IDENTITY)
         last = self._find_request(ids[-1]) or 0
         if peer_id is not None:
             self._raft.await_commit(peer_id, last)
@@ -230,7 +230,7 @@ class ClientRequests:
         encode = Protocols.REQUEST_UPDATE.encode_response
         if index <= self.last_applied:
             self._reply(identity, message_id, encode(True, index))
-        elif identity != NOBODY:  # A forwarded update must not displace a waiting client.
+        elif identity != LOCAL_IDENTITY:  # A forwarded update must not displace a waiting client.
             self._waiting.add(index, identity, message_id, 0)
             self._reply(identity, message_id, encode(True))
 
@@ -262,7 +262,7 @@ class ClientRequests:
         count_max = self._limits.uncommitted_count_max
         if len(self._waiting) >= count_max or self._waiting.size >= UNCOMMITTED_SIZE_MAX:
             return "too many uncommitted updates"
-        if not self._is_overloaded or identity == NOBODY:
+        if not self._is_overloaded or identity == LOCAL_IDENTITY:
             return None
         quota = count_max // _QUOTA_DIVISOR, UNCOMMITTED_SIZE_MAX // _QUOTA_DIVISOR
         return None if self._quotas.has_capacity(identity, *quota) else "too many uncommitted updates of a client"
@@ -280,14 +280,14 @@ class ClientRequests:
             return
         after_seconds, before_seconds = self._acceptable_times()
         # The intake does not enforce quotas, so under overload it leaves updates to `_request_update`.
-        room_count = min(self._limits.uncommitted_count_max, self._limits.overload_count_min) - len(self._waiting)
+        count_max = min(self._limits.uncommitted_count_max, self._limits.overload_count_min) - len(self._waiting)
         self.intake.open(
             raft.current_term,
             raft.log.last_index + 1,
             after_seconds=after_seconds,
             before_seconds=before_seconds,
-            room_count=room_count if self.refusal is None else 0,
-            room_size=UNCOMMITTED_SIZE_MAX // 2 - self._waiting.size,
+            count_max=count_max if self.refusal is None else 0,
+            size_max=UNCOMMITTED_SIZE_MAX // 2 - self._waiting.size,
         )
 
     def _find_request(self, request_id: bytes) -> int | None:
@@ -308,14 +308,14 @@ class ClientRequests:
         """Log which clock is wrong, or that the id has expired. The reply format has no field for the reason."""
         seconds, index = request_id_seconds(request_id), self._log.request_index
         newest = index.newest_seconds
-        if max(seconds, self._clock.latest) <= index.forgotten_until:
+        if max(seconds, self._clock.latest) <= index.expired_until:
             reason = (
-                f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, which is in the future. Correct the "
+                f"Ids up to {iso_date(index.expired_until)} may be forgotten, which is in the future. Correct the "
                 "clocks and restart the peers. If that does not help, see `zmqraft data recover --help`."
             )
-        elif seconds <= index.forgotten_until:
+        elif seconds <= index.expired_until:
             reason = (
-                f"Ids up to {iso_date(index.forgotten_until)} may be forgotten, so the update might be applied twice."
+                f"Ids up to {iso_date(index.expired_until)} may be forgotten, so the update might be applied twice."
             )
         elif newest is None:
             reason = "The client's clock or the local clock is wrong."
@@ -348,7 +348,7 @@ class ClientRequests:
         """
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None:
-            return float(index.forgotten_until or -1), math.inf
+            return float(index.expired_until or -1), math.inf
         margin = self._settings.request_id_ttl_accept_margin / 1000
         earliest, latest = self._clock.earliest, self._clock.latest
         if (newest := index.newest_seconds) is not None:
@@ -361,14 +361,14 @@ class ClientRequests:
             self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
         self._ceiling_offset = max(self._ceiling_offset, self._clock.latest - now)
         latest = min(latest, now + self._ceiling_offset)
-        return max(earliest - (ttl / 1000 - margin), index.forgotten_until), latest + margin
+        return max(earliest - (ttl / 1000 - margin), index.expired_until), latest + margin
 
     def _check_window(self, now: float) -> None:
         """Log a warning if request ids are evicted before their configured TTL."""
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
             return
-        window = (index.newest_seconds or 0) - index.forgotten_until
+        window = (index.newest_seconds or 0) - index.expired_until
         if window < ttl / 1000:
             self._log_eviction_at = now + _EVICTION_LOG_INTERVAL
             logger.warning(

@@ -243,9 +243,9 @@ class CatchUp:
         elif frames[0][-1] == _CONFIG_TAG:
             self._learn_peers(peer_id, frames[1:])
         elif frames[0][-1] == _REQUESTS_TAG:
-            index, forgotten_until, request_ids, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
+            index, expired_until, request_ids, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
             self._raft.removed.update(removed)
-            self._requests = (index, forgotten_until, request_ids)
+            self._requests = (index, expired_until, request_ids)
         else:
             self._receive_entries(peer_id, frames, now, wall_seconds)
 

@@ -623,7 +623,7 @@ class OutboundRpcs:
             peer.snapshot = OutgoingSnapshot(
                 self._log.snapshot,
                 is_extended=peer.is_zmqraft,
-                requests_forgotten_until=self._log.requests_forgotten_until,
+                requests_expired_until=self._log.requests_expired_until,
             )
         if not peer.snapshot.has_more:
             return None

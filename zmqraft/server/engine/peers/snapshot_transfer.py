@@ -27,16 +27,16 @@ _CONTEXT_SIZE_MAX = 1 << 30
 
 
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
-    """Return ``requests_forgotten_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
+    """Return ``requests_expired_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
 
     Without ``in_full``, the ids are declared evicted instead of listed, which saves space. Ids with future timestamps
     are always listed, because the receiver would otherwise reject every update until that time.
     """
     requests = log.request_index
     if in_full:
-        return requests.forgotten_until, requests.packed(index)
-    forgotten_until = max(requests.forgotten_until, min(requests.latest_seconds(index), int(requests.clock())))
-    return forgotten_until, requests.packed(index, forgotten_until)
+        return requests.expired_until, requests.packed(index)
+    expired_until = max(requests.expired_until, min(requests.latest_seconds(index), int(requests.clock())))
+    return expired_until, requests.packed(index, expired_until)
 
 
 class OutgoingSnapshot:
@@ -45,21 +45,19 @@ class OutgoingSnapshot:
     Args:
         snapshot: The snapshot to send.
         is_extended: Whether to use the extended InstallSnapshot, which requires a zmqraft follower.
-        requests_forgotten_until: A lower bound for the field of that name in the transferred context.
+        requests_expired_until: A lower bound for the field of that name in the transferred context.
 
     Raises:
         StorageError: The context cannot be read.
     """
 
-    def __init__(self, snapshot: SnapshotBase, *, is_extended: bool, requests_forgotten_until: int = 0) -> None:
+    def __init__(self, snapshot: SnapshotBase, *, is_extended: bool, requests_expired_until: int = 0) -> None:
         self._snapshot = snapshot
         self.index = snapshot.index
         self.is_extended = is_extended
         context = snapshot.context
-        forgotten_until = max(context.requests_forgotten_until, requests_forgotten_until)
-        self._context = (
-            encode_context(replace(context, requests_forgotten_until=forgotten_until)) if is_extended else b""
-        )
+        expired_until = max(context.requests_expired_until, requests_expired_until)
+        self._context = encode_context(replace(context, requests_expired_until=expired_until)) if is_extended else b""
         self._size = len(self._context) + snapshot.size
         # Offsets: the end of the acknowledged data, the start of the next chunk, the highest offset ever sent, and the
         # end of each outstanding chunk.
@@ -266,9 +264,9 @@ class IncomingSnapshot:
         """Build a partial context for a snapshot that was sent without one."""
         context = SnapshotContext.unknown(max(now_seconds, self._log.request_index.newest_seconds or 0))
         if chunk.requests is not None:
-            forgotten_until, request_ids = chunk.requests
+            expired_until, request_ids = chunk.requests
             # 0 would mean that the configuration is known.
-            context = SnapshotContext(request_ids=request_ids, requests_forgotten_until=max(forgotten_until, 1))
+            context = SnapshotContext(request_ids=request_ids, requests_expired_until=max(expired_until, 1))
         if chunk.configuration is not None:
             index, peers = chunk.configuration
             context = replace(context, peers=peers, peers_index=index)
