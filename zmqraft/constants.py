@@ -89,7 +89,7 @@ CONSUMER_UPDATE: Final = b"zmqraft.consumer"
 DISK_NOTICE: Final = b"zmqraft.disk"
 
 #: Extension: a read-only query of a peer's replicated objects.
-QUESTION: Final = b"replicated"
+OBJECT_QUERY: Final = b"replicated"
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"

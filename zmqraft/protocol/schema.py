@@ -264,7 +264,7 @@ class Protocols:
     #: Extension: InstallSnapshot whose content is ``context_size`` bytes of metadata followed by the state machine's
     #: data. ``removed`` lists the ids of all peers that were ever removed.
     EXTENDED_INSTALL_SNAPSHOT: Final = FramesProtocol(
-        "OwnInstallSnapshot",
+        "ExtendedInstallSnapshot",
         constants.EXTENDED_INSTALL_SNAPSHOT,
         "leader_id:string term:uint last_included_index:uint last_included_term:uint byte_offset:uint total_size:uint"
         " chunk:bytes context_size:uint removed:string*",

@@ -32,7 +32,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from zmqraft.client.session.requests import IdleTimeout
-from zmqraft.constants import QUESTION, REQUEST_ID_SIZE
+from zmqraft.constants import OBJECT_QUERY, REQUEST_ID_SIZE
 from zmqraft.errors import ReplicaFailedError, RequestTimeoutError, shown
 from zmqraft.protocol import EntryBatch
 
@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 #: The type of these messages. Those with the question "call" have another one, because they change something, and the
 #: type decides which keys may send a message.
-MESSAGE: Final = QUESTION
+MESSAGE: Final = OBJECT_QUERY
 CALL: Final = b"replicated.call"
 #: The index in a question that does not wait for anything.
 AT_ONCE: Final = -1

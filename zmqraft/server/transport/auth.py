@@ -36,7 +36,7 @@ _READ_ONLY = {
     constants.REQUEST_WEB_MONITOR_URL,
     constants.READ_INDEX,
     constants.SNAPSHOT_REQUESTS,
-    constants.QUESTION,
+    constants.OBJECT_QUERY,
     constants.PEER_STATUS,
 }
 #: Frame counts, including the routing id, of the message types that clients send too. Peers append their id.
