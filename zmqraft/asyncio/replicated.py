@@ -435,14 +435,14 @@ class Client(ClientBase):
         return cast(_R, await self._query(query, args, kwargs))
 
     async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
-        if url is None:
-            return await getattr(self._client, name)(*arguments, timeout=timeout)
-        async with ZmqRaftPeerClient(url, self._options) as client:
-            return await getattr(client, name)(*arguments, timeout=timeout)
+        if url is not None and url not in self._peer_clients and not self._client.closed:
+            self._peer_clients[url] = ZmqRaftPeerClient(url, self._options)
+        return await getattr(self._peer_clients.get(url or "", self._client), name)(*arguments, timeout=timeout)
 
     async def close(self) -> None:
         """Close the connections. Idempotent."""
-        await self._client.close()
+        for client in (self._client, *self._peer_clients.values()):
+            await client.close()
 
     async def __aenter__(self) -> Self:
         return self

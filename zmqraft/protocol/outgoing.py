@@ -282,7 +282,11 @@ class Connection:
         self.socket = opened = self._context.socket(self._socket_type)
         set_options(opened, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
         set_options(opened, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
-        self._monitor = monitor = opened.get_monitor_socket(addr=f"inproc://zmqraft.monitor.{next(_monitor_numbers)}")
+        # Create the receiver first. If that failed after `monitor`, `disable_monitor` would block forever.
+        self._monitor = monitor = self._context.socket(zmq.PAIR)
+        monitor_url = f"inproc://zmqraft.monitor.{next(_monitor_numbers)}"
+        opened.monitor(monitor_url)
+        monitor.connect(monitor_url)
         self.monitor_fd = int(monitor.getsockopt(zmq.FD))
         if self._watcher is not None:
             self._watcher.watch(opened, self.monitor_fd)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -70,6 +71,8 @@ class ClientBase(Caller, ABC):
         self._object: str | None = None
         self._clock = LogClock()
         self._source = _Source()
+        # The clients of single peers, by URL. Concurrent calls share them, and so do the results of `options`.
+        self._peer_clients: dict[str, Any] = {}
         self._codecs: dict[tuple[str, str], Codec] = {}
 
     @abstractmethod
@@ -241,6 +244,7 @@ class Client(ClientBase):
 
     def _connect(self, urls: Urls) -> None:
         self._client = ZmqRaftClient(urls, self._options)
+        self._lock = threading.Lock()
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run a command on every peer: ``client.apply(Counter.add, 5)``.
@@ -285,14 +289,17 @@ class Client(ClientBase):
         return cast(_R, run(self._query(query, args, kwargs)))
 
     async def _request(self, url: str | None, name: str, *arguments: Any, timeout: float | None) -> Any:
-        if url is None:
-            return getattr(self._client, name)(*arguments, timeout=timeout)
-        with ZmqRaftPeerClient(url, self._options) as client:
-            return getattr(client, name)(*arguments, timeout=timeout)
+        with self._lock:
+            if url is not None and url not in self._peer_clients and not self._client.closed:
+                self._peer_clients[url] = ZmqRaftPeerClient(url, self._options)
+        return getattr(self._peer_clients.get(url or "", self._client), name)(*arguments, timeout=timeout)
 
     def close(self) -> None:
         """Close the connections. Idempotent."""
         self._client.close()
+        with self._lock:
+            for client in self._peer_clients.values():
+                client.close()
 
     def __enter__(self) -> Self:
         return self

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
+import math
 import os
 import queue
 import socket
@@ -21,7 +23,10 @@ import zmq
 from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from support.process import run_python
 from zmqraft import Client, KeyValue, Observer, Peer
+from zmqraft.asyncio import Client as AsyncClient
+from zmqraft.asyncio import ZmqRaftPeerClient as AsyncPeerClient
 from zmqraft.cli.doctor.checks import run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
@@ -297,3 +302,38 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         text = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
         wait_for(lambda: any(text in each.message for each in run_checks(probe_cluster(address))), "the finding")
+
+
+@pytest.mark.parametrize("sockets_max", [1, 2])
+def test_socket_exhaustion_fails_the_attempt(tmp_path: Path, sockets_max: int) -> None:
+    """A connection takes three sockets. A monitor without a receiver would deadlock libzmq, hence the subprocess."""
+    code = f"""
+import faulthandler, time, zmq
+from zmqraft.protocol.outgoing import Connection
+faulthandler.dump_traceback_later({WAIT_TIMEOUT_S / 2}, exit=True)
+context = zmq.Context()
+context.set(zmq.MAX_SOCKETS, {sockets_max})
+connection = Connection(zmq.DEALER, context, "tcp://127.0.0.1:1")
+connection.advance(time.monotonic())
+print(connection.failure.name)
+"""
+    done = run_python(code, tmp_path)
+    assert done.stdout == "NO_SOCKET\n", done.stderr
+
+
+def test_client_shares_one_connection_per_fallback_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a connection per call, 1,000 concurrent calls exhausted the sockets of the process."""
+    (port,), opened = free_ports(1), []
+    monkeypatch.setattr(
+        "zmqraft.asyncio.replicated.ZmqRaftPeerClient",
+        lambda *args: opened.append(AsyncPeerClient(*args)) or opened[-1],
+    )
+
+    async def scenario() -> None:
+        async with AsyncClient([f"127.0.0.1:{port}"], secret="x") as client:
+            client._source.url, client._source.until = f"tcp://127.0.0.1:{port}", math.inf
+            await asyncio.gather(*(client.options(timeout=WAIT_TIMEOUT_S).query(KeyValue.get, "k") for _ in range(20)))
+
+    with Peer("a", {"a": f"127.0.0.1:{port}"}, KeyValue(), data_dir=tmp_path, secret="x"):
+        asyncio.run(scenario())
+    assert [each.closed for each in opened] == [True]
