@@ -22,7 +22,7 @@ async def main(me: str) -> None:
     counter = Counter()
     async with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         while True:
-            print(me, await peer.apply(counter.add))  # on a majority of disks, and applied here
+            print(me, await peer.apply(counter.add))  # committed by a quorum, and applied locally
             await asyncio.sleep(1)
 
 

@@ -1,4 +1,4 @@
-"""The next version of counter.py, which also counts for each peer. Replace the old program on one host at a time."""
+"""Version 2 of counter.py, which adds a count per peer. Deploy it to one host at a time."""
 
 import asyncio
 import sys
@@ -24,7 +24,7 @@ class Counter(Replicated):
         return self.total
 
     def upgrade(self, old_version: int) -> None:
-        """Called on all peers at once, as soon as the last one runs this program."""
+        """Migrate the state. Runs at the same log entry on all peers, once the last one is upgraded."""
         self.by_peer = {"before": self.total}
 
 

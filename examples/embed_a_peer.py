@@ -1,4 +1,4 @@
-"""A program that contains a peer, and its own state machine: it knows who is in which room."""
+"""An embedded peer with a custom state machine, which tracks who is in which room."""
 
 import asyncio
 import json
@@ -15,10 +15,10 @@ class Rooms(StateMachineBase):
     async def apply_entries(self, entries: EntryBatch, term: int) -> list[str | None]:
         return [self.enter(*json.loads(entry.data)) if entry.is_state else None for entry in entries]
 
-    def enter(self, who: str, room: str) -> str | None:
-        """Return the room that the person has left."""
-        left = self.rooms.get(who)
-        self.rooms[who] = room
+    def enter(self, person: str, room: str) -> str | None:
+        """Move a person to a room, and return the previous room."""
+        left = self.rooms.get(person)
+        self.rooms[person] = room
         return left
 
 
@@ -32,8 +32,8 @@ async def main() -> None:
     machine = Rooms()
     async with build_peer(settings, state_machine=lambda _: machine) as peer:
         await peer.update(json.dumps(["Ada", "library"]).encode())
-        left = await peer.update(json.dumps(["Ada", "garden"]).encode())  # what `enter` has returned on this peer
-        await peer.read_index()  # now `rooms` includes everything that was acknowledged to any client before
+        left = await peer.update(json.dumps(["Ada", "garden"]).encode())  # the result of `enter` on this peer
+        await peer.read_index()  # makes the following read linearizable
         print(f"Ada left the {left} for the {machine.rooms['Ada']}")
 
 

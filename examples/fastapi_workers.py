@@ -1,4 +1,4 @@
-"""A web application on three hosts, with four workers on each. They all share the same votes.
+"""A web application whose workers share vote counts, on three hosts with four workers each.
 
 On host a: PEER=a uvicorn fastapi_workers:app --host 0.0.0.0 --workers 4
 """

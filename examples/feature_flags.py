@@ -1,6 +1,6 @@
-"""Feature flags: every worker reads them from its memory, and browsers get each change over a WebSocket.
+"""Feature flags that workers read from memory, and that are pushed to browsers over a WebSocket.
 
-Run it with `PEER=a uvicorn feature_flags:app`, and the same with b and c on other hosts.
+Run `PEER=a uvicorn feature_flags:app`, and likewise with b and c on other hosts.
 """
 
 import asyncio
@@ -29,15 +29,15 @@ async def search() -> str:
 
 
 async def send_flags(socket: WebSocket) -> None:
-    async for change in flags.watch(peer):  # begins with all flags
+    async for change in flags.watch(peer):  # starts with the current flags
         await socket.send_json({change.key: change.value})
 
 
 @app.websocket("/flags")
-async def follow_flags(socket: WebSocket) -> None:
+async def stream_flags(socket: WebSocket) -> None:
     await socket.accept()
-    sending = asyncio.create_task(send_flags(socket))
-    leaving = asyncio.create_task(socket.receive())
-    await asyncio.wait([sending, leaving], return_when=asyncio.FIRST_COMPLETED)
-    sending.cancel()
-    leaving.cancel()
+    sender = asyncio.create_task(send_flags(socket))
+    disconnect = asyncio.create_task(socket.receive())
+    await asyncio.wait([sender, disconnect], return_when=asyncio.FIRST_COMPLETED)
+    sender.cancel()
+    disconnect.cancel()

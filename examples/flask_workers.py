@@ -1,4 +1,4 @@
-"""A web application that allows five logins per user and minute, however many hosts and workers it has.
+"""A rate limit of five logins per user per minute, across all hosts and workers.
 
 On host a: PEER=a gunicorn flask_workers:app --bind 0.0.0.0:8000 --workers 4
 """
@@ -16,22 +16,22 @@ PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 class Logins(Replicated):
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
-        self.ends: dict[str, datetime] = {}
+        self.deadlines: dict[str, datetime] = {}
 
     @command
     def count(self, user: str) -> int:
         if user not in self.counts:
             self.counts[user] = 0
-            self.ends[user] = self.now + timedelta(minutes=1)
+            self.deadlines[user] = self.now + timedelta(minutes=1)
         self.counts[user] += 1
         return self.counts[user]
 
     def expires_at(self) -> datetime | None:
-        return next(iter(self.ends.values()), None)  # the oldest one
+        return next(iter(self.deadlines.values()), None)  # the earliest deadline
 
     def expire(self) -> None:
-        for user in [user for user, end in self.ends.items() if end <= self.now]:
-            del self.counts[user], self.ends[user]
+        for user in [user for user, deadline in self.deadlines.items() if deadline <= self.now]:
+            del self.counts[user], self.deadlines[user]
 
 
 logins = Logins()

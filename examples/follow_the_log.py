@@ -1,4 +1,4 @@
-"""Two tasks that use a cluster: one writes, and the other follows the log, even if the leader changes."""
+"""One task appends to the log while another subscribes to it, across leader changes."""
 
 import asyncio
 
@@ -20,10 +20,10 @@ async def follow(last_index: int) -> None:
 
 async def main() -> None:
     async with ZmqRaftClient(URLS, secret=SECRET, timeout=30) as client:
-        following = asyncio.create_task(follow(await client.read_index()))
+        subscription = asyncio.create_task(follow(await client.read_index()))
         await asyncio.gather(*(client.request_update(None, b"number %d" % number) for number in range(1000)))
         await client.request_update(None, b"end")
-        await following
+        await subscription
 
 
 asyncio.run(main())

@@ -1,7 +1,7 @@
-"""Workers on any host take jobs from one queue. If a worker dies, another one gets its job.
+"""A job queue shared by workers on any host. If a worker crashes, its job is requeued.
 
-Start workers on three hosts with `python job_queue.py a` (or b or c). Add jobs on any host with `python job_queue.py`,
-one per line of input.
+Start workers on three hosts with `python job_queue.py a` (or b or c). Enqueue jobs on any host with
+`python job_queue.py`, one per line of input.
 """
 
 import sys
@@ -14,49 +14,49 @@ PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Jobs(Replicated):
-    """Jobs by number: those that are waiting, and those that a worker has taken."""
+    """Pending and running jobs, by number."""
 
     def __init__(self) -> None:
-        self.waiting: dict[int, str] = {}
-        self.taken: dict[int, str] = {}
-        self.ends: dict[int, datetime] = {}
+        self.pending: dict[int, str] = {}
+        self.running: dict[int, str] = {}
+        self.deadlines: dict[int, datetime] = {}
 
     @command
     def add(self, text: str) -> int:
-        self.waiting[self.log_index] = text
+        self.pending[self.log_index] = text
         return self.log_index
 
     @command
-    def take(self) -> tuple[int, str] | None:
-        if not self.waiting:
-            return None  # another worker was faster
-        number = next(iter(self.waiting))
-        self.taken[number] = self.waiting.pop(number)
-        self.ends[number] = self.now + timedelta(minutes=1)
-        return number, self.taken[number]
+    def claim(self) -> tuple[int, str] | None:
+        if not self.pending:
+            return None  # another worker claimed the last job
+        number = next(iter(self.pending))
+        self.running[number] = self.pending.pop(number)
+        self.deadlines[number] = self.now + timedelta(minutes=1)
+        return number, self.running[number]
 
     @command
     def finish(self, number: int) -> None:
-        for jobs in (self.waiting, self.taken, self.ends):
+        for jobs in (self.pending, self.running, self.deadlines):
             jobs.pop(number, None)
 
     def expires_at(self) -> datetime | None:
-        return next(iter(self.ends.values()), None)  # the oldest one
+        return next(iter(self.deadlines.values()), None)  # the earliest deadline
 
     def expire(self) -> None:
-        for number in [number for number, end in self.ends.items() if end <= self.now]:
-            self.waiting[number] = self.taken.pop(number)
-            del self.ends[number]
+        for number in [number for number, deadline in self.deadlines.items() if deadline <= self.now]:
+            self.pending[number] = self.running.pop(number)
+            del self.deadlines[number]
 
 
 def work(me: str) -> None:
     jobs = Jobs()
     with Peer(me, PEERS, jobs, data_dir="jobs", secret="jobs", timeout=None) as peer:
         for _ in peer.changes(jobs):
-            # Without a look at the queue, each worker would wake the others with its calls, even if there is no job.
-            while jobs.waiting and (job := peer.apply(jobs.take)):
+            # Check the queue first. Every command counts as a change, so idle workers would keep waking each other.
+            while jobs.pending and (job := peer.apply(jobs.claim)):
                 number, text = job
-                time.sleep(1)  # a real worker would do the job here
+                time.sleep(1)  # a real worker would run the job here
                 peer.apply(jobs.finish, number)
                 print("done:", text, flush=True)
 

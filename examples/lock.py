@@ -1,16 +1,16 @@
-"""Only one process at a time writes a report, however many run this.
+"""A distributed lock: only one process at a time writes the report.
 
-The first process is the only peer of the cluster, and the others observe it. To survive the loss of a machine, list
-three peers, as in counter.py.
+The first process is the only peer, and the others are observers. To tolerate the loss of a machine, list three peers,
+as in counter.py.
 """
 
 from zmqraft import Lease, Peer
 
 
 def write_report(lease: Lease) -> None:
-    """Write with a fencing token. The storage must refuse tokens lower than the highest one it has seen.
+    """Write with a fencing token. The storage must reject tokens lower than the highest one it has seen.
 
-    That keeps out a process that was paused, and has lost its lock without noticing.
+    This fences off a process that was paused and lost its lock without noticing.
     """
     lease.check()
     print(f"writing with token {lease.token}")

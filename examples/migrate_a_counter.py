@@ -1,4 +1,4 @@
-"""Move a counter from a file into a replicated object, exactly once, however often you run this."""
+"""Import a counter from a file into a replicated object. The import is idempotent."""
 
 import sys
 from pathlib import Path
@@ -17,17 +17,17 @@ class Counter(Replicated):
         return self.total
 
 
-def request_id_beside(path: Path) -> bytes:
-    """Return the id of this move. It is stored before it is used, so that a run after a crash uses the same id."""
-    note = path.with_suffix(".request-id")
-    if not note.exists():
-        note.write_text(new_request_id().hex())
-    return request_id_from_text(note.read_text())
+def persistent_request_id(path: Path) -> bytes:
+    """Return the request ID of this import. It is stored before use, so that a retry after a crash reuses it."""
+    id_file = path.with_suffix(".request-id")
+    if not id_file.exists():
+        id_file.write_text(new_request_id().hex())
+    return request_id_from_text(id_file.read_text())
 
 
 path = Path(sys.argv[1])
 counter = Counter()
 with Peer("a", {"a": "127.0.0.1:8047"}, counter, data_dir="counter", secret="demo") as peer:
-    moved = peer.options(request_id=request_id_beside(path)).apply(counter.add, int(path.read_text()))
-    print(f"{path.stem} was {moved} after the move")
-    print(f"and is {peer.apply(counter.add)} after one more")
+    imported = peer.options(request_id=persistent_request_id(path)).apply(counter.add, int(path.read_text()))
+    print(f"{path.stem} was {imported} after the import")
+    print(f"and is {peer.apply(counter.add)} after an increment")

@@ -1,6 +1,6 @@
-"""Each job runs on one of the hosts that run this program: `python scheduler.py a`, and the same with b and c.
+"""Run each scheduled job on one host: `python scheduler.py a`, and likewise with b and c.
 
-If that host dies, another one runs the jobs, beginning with those that were missed or interrupted.
+If that host fails, another one takes over, starting with the missed or interrupted jobs.
 """
 
 import asyncio
@@ -27,15 +27,15 @@ async def main(me: str) -> None:
     last_runs = KeyValue()
 
     async def run(name: str) -> None:
-        began = datetime.now(UTC)
+        started_at = datetime.now(UTC)
         await JOBS[name][0]()
-        await peer.apply(last_runs.put, name, began)
+        await peer.apply(last_runs.put, name, started_at)
 
     async def run_jobs() -> None:
         scheduler, now = AsyncIOScheduler(), datetime.now(UTC)
         for name, (_, trigger) in JOBS.items():
             await peer.apply(last_runs.put, name, now, revision=0)  # only if the job is new
-            # If a run was missed, this time has passed, and the job runs at once.
+            # If a run was missed, this time is in the past, so the job runs immediately.
             due = trigger.get_next_fire_time(last_runs[name], now)
             scheduler.add_job(run, trigger, [name], next_run_time=due, misfire_grace_time=None)
         scheduler.start()

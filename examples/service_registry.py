@@ -1,6 +1,6 @@
-"""Services find each other, and one that dies vanishes from the list.
+"""Service discovery: services register their addresses, which expire if a service crashes.
 
-Start any number of them on each host: `python service_registry.py a search 8001`, where a is the host.
+Start any number of services on each host: `python service_registry.py a search 8001`, where a is the host.
 """
 
 import sys
@@ -16,6 +16,6 @@ with (
     Peer(host, PEERS, services, data_dir="services", secret="services") as peer,
     services.keep(peer, f"{service}/{address}", address),
 ):
-    # A real service would do its work here. To find others, it would use services.items("search/").
+    # A real service would serve requests here, and look up others with services.items("search/").
     for change in services.watch(peer):
-        print("gone:" if change.value is None else "here:", change.key, flush=True)
+        print("down:" if change.value is None else "up:", change.key, flush=True)

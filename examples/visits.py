@@ -1,4 +1,4 @@
-"""Counts visits with zmqraft. `visits_pysyncobj.py` is the same program with PySyncObj."""
+"""Count visits with zmqraft. `visits_pysyncobj.py` is the PySyncObj equivalent."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""Counts visits with PySyncObj. `visits.py` is the same program with zmqraft."""
+"""Count visits with PySyncObj. `visits.py` is the zmqraft equivalent."""
 
 import sys
 import time

@@ -1,5 +1,5 @@
-# Pushing a tag such as v0.2.0 makes a release. PyPI must know this workflow and the environment `pypi` as a trusted
-# publisher of the project, so there is no password. The action adds the attestations.
+# Pushing a tag such as v0.2.0 publishes a release. This workflow and the environment `pypi` must be registered as a
+# trusted publisher on PyPI, so no token is needed. The action adds the attestations.
 name: Release
 
 on:
@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v6
-      - name: The tag, the package and the changelog name the same version
+      - name: Check that the tag, package and changelog versions match
         run: |
           version=${GITHUB_REF_NAME#v}
           grep -Fx "version = \"$version\"" pyproject.toml
@@ -42,7 +42,7 @@ jobs:
           path: dist
           merge-multiple: true
       - uses: pypa/gh-action-pypi-publish@release/v1
-      - name: List the release on GitHub
+      - name: Create the GitHub release
         run: gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --generate-notes dist/*.whl dist/*.tar.gz
         env:
           GH_TOKEN: ${{ github.token }}

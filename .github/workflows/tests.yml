@@ -14,7 +14,7 @@ jobs:
     name: All checks
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # As root, `.ci/run` installs what it needs with Debian's apt-get, mounts file systems and cuts networks.
+    # As root, `.ci/run` installs Debian packages, mounts file systems and partitions networks.
     container:
       image: python:3.11-bookworm
       options: --privileged --shm-size=1g
@@ -44,13 +44,13 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: pip install '.[test]' build 'setuptools>=77'
-      - name: Let Chromium use its sandbox
+      - name: Enable the Chromium sandbox
         if: runner.os == 'Linux'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: pytest
 
   windows:
-    name: A client on Windows
+    name: Windows client
     runs-on: windows-latest
     steps:
       - uses: actions/checkout@v6
@@ -61,7 +61,7 @@ jobs:
         env:
           ZMQRAFT_NO_EXTENSIONS: 1
       - run: zmqraft --version
-      - name: A client looks for a cluster that does not exist
+      - name: Check that a client times out without a cluster
         shell: python
         run: |
           from zmqraft import RequestTimeoutError

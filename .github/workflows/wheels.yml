@@ -10,7 +10,7 @@ permissions:
 
 jobs:
   linux:
-    name: Linux, other systems, and the source archive
+    name: Linux wheels, pure-Python wheel and sdist
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v6

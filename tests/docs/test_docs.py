@@ -16,7 +16,7 @@ from zmqraft.server.config.validation import camel_case
 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").glob("*.md"))]
-#: Where the paths and names in a page may be.
+#: Base directories for the paths in a page.
 SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests"]
 
 
@@ -29,13 +29,18 @@ def headings(page: Path) -> list[str]:
     return re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
 
 
+def section(name: str, heading: str) -> str:
+    """Return the text from a heading to the next second-level heading."""
+    return prose(ROOT / f"docs/{name}.md").partition(f"\n{heading}\n")[2].partition("\n## ")[0]
+
+
 def anchor(heading: str) -> str:
-    """Return the name under which GitHub links to a heading."""
+    """Return GitHub's anchor for a heading."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     for link in re.findall(r"\]\(([^)]+)\)", prose(page)):
         if re.match(r"https?:", link):
             continue
@@ -51,7 +56,7 @@ def test_headings_are_unique(page: Path) -> None:
     assert len(set(headings(page))) == len(headings(page))
 
 
-def test_references_in_the_source_lead_somewhere() -> None:
+def test_source_references_resolve() -> None:
     """A reference looks like ``docs/protocol.md, "Updates"``, and may name several headings."""
     directories = ("zmqraft", "_speedups", "tests", "bench", "examples")
     paths = (path for directory in directories for path in (ROOT / directory).rglob("*"))
@@ -78,16 +83,15 @@ def test_files_and_names_exist(page: Path) -> None:
         assert name in members
 
 
-def test_every_message_is_described() -> None:
+def test_all_messages_are_documented() -> None:
     text = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
     messages = [value for value in vars(Protocols).values() if isinstance(value, FramesProtocol)]
     types = {message.message_type.decode() for message in messages if message.message_type}
     assert [message_type for message_type in sorted(types) if f"| `{message_type}` |" not in text] == []
 
 
-def test_the_table_of_limits_is_complete() -> None:
-    section = (ROOT / "docs/protocol.md").read_text().partition("### Limits")[2].partition("\n## ")[0]
-    documented = set(re.findall(r"\| `([a-z ]+)` \|$", section, re.MULTILINE))
+def test_limits_table_is_complete() -> None:
+    documented = set(re.findall(r"\| `([a-z ]+)` \|$", section("protocol", "### Limits"), re.MULTILINE))
     source = "".join(path.read_text() for path in (ROOT / "zmqraft").rglob("*.py"))
     assert documented == set(re.findall(r'"(flood|(?:oversized|refused|too many) [a-z ]+)"', source))
 
@@ -105,11 +109,9 @@ def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
             yield name, default.decode() if isinstance(default, bytes) else default
 
 
-def test_the_table_of_settings_is_complete() -> None:
+def test_settings_table_is_complete() -> None:
     table = {}
-    text = (
-        (ROOT / "docs/operations.md").read_text(encoding="utf-8").partition("\n## Settings\n")[2].partition("\n## ")[0]
-    )
+    text = section("operations", "## Settings")
     for names, default in re.findall(r"^\| (`[a-z].*?)(?: \*)? \| (.*?) ?\|", text, re.MULTILINE):
         first, *others = re.findall(r"`([^`]+)`", names)
         for name in (first, *(first.rpartition(".")[0] + other for other in others)):

@@ -44,35 +44,18 @@ def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[s
     return result.stdout.splitlines()
 
 
-def test_all_are_run() -> None:
-    assert {path.name for path in EXAMPLES.glob("*.py")} == {
-        "counter.py",  # in integration/replicated/test_processes.py
-        "embed_a_peer.py",
-        "follow_the_log.py",
-        "lock.py",
-        "migrate_a_counter.py",
-        # In test_recipes.py:
-        "copy_from_etcd.py",
-        "counter_2.py",
-        "fastapi_workers.py",
-        "feature_flags.py",
-        "flask_workers.py",
-        "job_queue.py",
-        "orders_to_sqlite.py",
-        "scheduler.py",
-        "service_registry.py",
-        "visits.py",
-        "visits_pysyncobj.py",
-    }
+def test_all_examples_are_covered() -> None:
+    tests = "".join(path.read_text(encoding="utf-8") for path in Path(__file__).parent.glob("test_*.py"))
+    assert [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tests] == []
 
 
-def test_embedding_a_peer(tmp_path: Path) -> None:
+def test_embedded_peer(tmp_path: Path) -> None:
     ports = [str(port) for port in free_ports(1)]
-    for left in ("library", "library"):
-        assert run("embed_a_peer.py", ports, tmp_path) == [f"Ada left the {left} for the garden"]
+    for _ in range(2):
+        assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left the library for the garden"]
 
 
-def test_following_the_log(tmp_path: Path) -> None:
+def test_follow_log(tmp_path: Path) -> None:
     with cluster(tmp_path, 3) as ports:
         lines = run("follow_the_log.py", ports, tmp_path)
     assert len(lines) == 1001
@@ -80,17 +63,16 @@ def test_following_the_log(tmp_path: Path) -> None:
     assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
 
 
-def test_a_lock(tmp_path: Path) -> None:
+def test_lock(tmp_path: Path) -> None:
     ports = [str(port) for port in free_ports(1)]
     tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
     assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
 
 
-def test_a_migration(tmp_path: Path) -> None:
+def test_counter_import_is_idempotent(tmp_path: Path) -> None:
     path = tmp_path / "visits.txt"
     path.write_text("41\n")
     ports = [str(port) for port in free_ports(1)]
-    # The second run finds that the data was already moved.
     for total in (42, 43):
-        lines = ["visits was 41 after the move", f"and is {total} after one more"]
+        lines = ["visits was 41 after the import", f"and is {total} after an increment"]
         assert run("migrate_a_counter.py", ports, tmp_path, str(path)) == lines

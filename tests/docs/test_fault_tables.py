@@ -13,19 +13,19 @@ NAMED = sorted(set(re.findall(r"`([a-z_]+/test_\w+\.py(?:::\w+)*)`", TEXT)))
 
 
 @pytest.mark.parametrize("name", NAMED)
-def test_a_test_that_is_named_is_there(name: str) -> None:
+def test_named_test_exists(name: str) -> None:
     path, *names = name.split("::")
     source = (TESTS / path).read_text(encoding="utf-8")
     for each in names:
         assert re.search(rf"^ *(?:def|class) {each}\b", source, re.MULTILINE), name
 
 
-def test_every_transcript_has_a_line() -> None:
+def test_all_transcripts_are_listed() -> None:
     named = set(re.findall(r"`(w?\d\d_\w+)`", TEXT))
     assert named == {path.stem for path in (TESTS / "simulation/transcripts").glob("*.txt")}
 
 
-def test_every_row_has_a_line() -> None:
+def test_all_faults_have_tests() -> None:
     rows = [*(str(number) for number in range(1, 53)), *(f"W{number}" for number in range(1, 28))]
     # Each fault has a row in its own table, and one in the table of tests.
     assert [row for row in rows if TEXT.count(f"\n| {row} | ") != 2] == []

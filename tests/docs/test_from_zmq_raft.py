@@ -1,4 +1,4 @@
-"""Everything that docs/from-zmq-raft.md says about zmqraft exists. `interop/test_classes.py` checks the other side."""
+"""The zmqraft names in docs/from-zmq-raft.md exist. `interop/test_classes.py` checks zmq-raft's names."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in Path(zmqraft.__f
 
 
 def members(target: object) -> set[str]:
-    """Return the names of what a class has, and of the arguments with which it, or a function, is called."""
+    """Return the attribute and parameter names of a class or function."""
     names = set(dir(target))
     if any(map(inspect.isfunction, (target, getattr(target, "__func__", None), getattr(target, "__init__", None)))):
         names.update(inspect.signature(target).parameters)  # type: ignore[arg-type]
@@ -62,17 +62,17 @@ def test_state_machine_writer_skips_duplicates_and_rejects_gaps() -> None:
         writer.write(batch_of(make_entry(4)), 1)
 
 
-def test_the_page_has_tables() -> None:
+def test_tables_are_parsed() -> None:
     assert len(TABLES) > 10
 
 
 @pytest.mark.parametrize("table", TABLES, ids=lambda table: code_in(table[0][0])[0])
 def test_names_exist(table: Table) -> None:
-    """A name is that of a command, or complete, or belongs to one of the complete names in the same table."""
+    """Each name is a CLI command, a qualified name, or a member of a qualified name in the same table."""
     codes = [(code, cell) for _, cell in table for code in code_in(cell)]
-    complete = [pkgutil.resolve_name(code) for code, _ in codes if re.fullmatch(r"\w+(\.\w+)+", code)]
-    known = set(dir(builtins)) | set(keyword.kwlist) | {getattr(target, "__name__", "") for target in complete}
-    known.update(*map(members, complete))
+    qualified = [pkgutil.resolve_name(code) for code, _ in codes if re.fullmatch(r"\w+(\.\w+)+", code)]
+    known = set(dir(builtins)) | set(keyword.kwlist) | {getattr(target, "__name__", "") for target in qualified}
+    known.update(*map(members, qualified))
     for code, cell in codes:
         if code.startswith("zmqraft "):
             assert printed(*code.split()[1:], "--help")

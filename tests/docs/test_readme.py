@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import shlex
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.command import free_ports, run_command
+from support.local_cluster import wait_for
 from support.process import Process, run_checked
 
 ROOT = Path(__file__).parents[2]
@@ -95,12 +95,13 @@ def test_readme_counter(pages: Pages) -> None:
         assert [count(process, "a") for _ in range(2)] == [first, first + 1]
         process.close()
 
-    # Repeat with three peers.
-    shutil.rmtree(pages.directory / "data")
+    # Grow the cluster by editing the peer list.
     source.write_text(re.sub(r"^PEERS = .*\n", lambda _: three_peers, program, flags=re.MULTILINE))
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
     highest = max(count(processes[peer_id], peer_id) for peer_id in "abc" for _ in range(2))
-    assert highest >= 4
+    assert highest >= 10
+    list_members = f"zmqraft member list -k demo -u {re.findall(r'127[0-9.:]+', program)[0]}"
+    wait_for(lambda: len(pages.run(list_members).splitlines()) == 4, "three members")
     processes.pop("a").close()
     for peer_id, process in processes.items():
         while count(process, peer_id) <= highest:

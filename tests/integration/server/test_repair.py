@@ -169,7 +169,7 @@ def test_repairs_corruption_at_runtime(tmp_path: Path) -> None:
             assert list(entries) == expected
         process = cluster.running[leader_id]
         process.wait_logged("entries 200 to 200")
-        assert process.has_logged("entry 200 of the log is damaged; restarting")
+        assert process.has_logged("entry 200 of the log is corrupt; restarting")
         cluster.wait_applied(cluster.client().request_update(None, b"and that"))
         cluster.stop()
         for peer_id in cluster.ids:
