@@ -116,7 +116,7 @@ def with_plain_urls(settings: Sequence[Settings], keys: Path) -> list[PeerAddres
 
 
 def test_enables_keys_on_running_cluster(tmp_path: Path) -> None:
-    """Follow docs/security.md, "Turning on keys", without any client seeing an error."""
+    """Follow docs/security.md, "Enabling encryption", without any client seeing an error."""
     settings, keys = cluster_settings(tmp_path, 3), tmp_path / "keys"
     for role in ("writer", "admin"):
         create_key(keys / role, role)
