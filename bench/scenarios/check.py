@@ -2,6 +2,10 @@
 
 It compares only ratios of CPU times, because they barely depend on the speed or the load of the machine. Each round
 measures both sides of a ratio back to back.
+
+The ratios do depend on how CPython was built. Without profile-guided optimization, as in pyenv's default build, the
+speedups are higher and the fractions of the baseline lower. So there is a profile for each kind of build, and a
+regression in one direction cannot pass as the other profile.
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ import contextlib
 import json
 import os
 import statistics
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -35,46 +39,48 @@ ATTEMPTS: Final = 2
 #: The number of updates per cluster and round, by concurrency.
 UPDATES: Final = {1: 150, 1024: 30_000}
 
+Ratios = Mapping[str, float]
+
 
 @scenario
-@click.option("--refresh", is_flag=True, help="Store the measured ratios.")
-def check(directory: Path, refresh: bool) -> None:
+@click.option("--refresh", metavar="PROFILE", help="Store the measured ratios under this name.")
+def check(directory: Path, refresh: str | None) -> None:
     """Fail on a performance regression.
 
     Measures the CPU time of each pure-Python fallback relative to its compiled module, and of the baseline relative to
-    zmqraft. Fails if a median is more than 20% below its value in bench/ratios.json.
+    zmqraft. The medians must all be within 20% of one profile in bench/ratios.json, or better.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
-    stored: dict[str, float] = {} if refresh else json.loads(STORED.read_text())
+    profiles: dict[str, Ratios] = json.loads(STORED.read_text())
     with contextlib.suppress(PermissionError):
         # Other processes would evict the CPU caches, which slows Python down more than the baseline.
         os.nice(-15)
     with Baseline().running(directory) as baseline, ZmqRaft(**SLOW_ELECTIONS).running(directory) as zmqraft:
-        measured = medians(_rounds(baseline, zmqraft, directory), stored)
-    rows = [[name, f"{stored.get(name, 0.0):.3g}", f"{ratio:.3g}"] for name, ratio in measured.items()]
-    print(markdown_table(["ratio of CPU times", "stored", "measured"], rows))
+        measured = medians(_rounds(baseline, zmqraft, directory), [*profiles.values()])
+    rows = [[name, *(f"{each[name]:.4g}" for each in (*profiles.values(), measured))] for name in measured]
+    print(markdown_table(["ratio of CPU times", *profiles, "measured"], rows))
     if refresh:
-        rounded = {name: float(f"{ratio:.3g}") for name, ratio in measured.items()}
-        STORED.write_text(json.dumps(rounded, indent=2) + "\n")
-    elif slower := regressions(measured, stored):
-        raise BenchError(f"more than 20% slower: {'; '.join(slower)}. To accept this: python -m bench check --refresh")
+        profiles[refresh] = {name: float(f"{ratio:.3g}") for name, ratio in measured.items()}
+        STORED.write_text(json.dumps(profiles, indent=2) + "\n")
+    elif slower := regressions(measured, [*profiles.values()]):
+        raise BenchError(f"more than 20% slower: {'; '.join(slower)}. To accept this, use --refresh PROFILE")
 
 
-def medians(rounds: Iterator[Mapping[str, float]], stored: Mapping[str, float]) -> dict[str, float]:
+def medians(rounds: Iterator[Ratios], profiles: Sequence[Ratios]) -> Ratios:
     """Return the median of each ratio. Measure again after an apparent regression, which may be noise."""
     result: dict[str, float] = {}
     for _ in range(ATTEMPTS):
         samples = list(islice(rounds, ROUNDS))
         result = {name: statistics.median(ratios[name] for ratios in samples) for name in samples[0]}
-        if not regressions(result, stored):
+        if not regressions(result, profiles):
             break
     return result
 
 
-def regressions(ratios: Mapping[str, float], stored: Mapping[str, float]) -> list[str]:
-    """Return the names of the ratios that are below the threshold."""
-    return [name for name, ratio in ratios.items() if ratio < THRESHOLD * stored.get(name, 0.0)]
+def regressions(ratios: Ratios, profiles: Sequence[Ratios]) -> list[str]:
+    """Return the names of the ratios that are below the threshold, for the profile that fits best."""
+    return min(([name for name in stored if ratios[name] < THRESHOLD * stored[name]] for stored in profiles), key=len)
 
 
 def _rounds(baseline: ZmqCluster, zmqraft: ZmqCluster, directory: Path) -> Iterator[dict[str, float]]:
