@@ -72,7 +72,7 @@ def test_imports_point_down(module: str) -> None:
 
 def test_no_import_cycles() -> None:
     # The root imports `replicated` lazily, and that package still has a cycle around its `Node`.
-    exempt = [module for module in GRAPH if module == "zmqraft" or ".replicated" in module or ".simulator" in module]
+    exempt = [module for module in GRAPH if module == "zmqraft" or module.startswith("zmqraft.replicated")]
     graphlib.TopologicalSorter(GRAPH | dict.fromkeys(exempt, ())).prepare()
 
 
