@@ -102,7 +102,9 @@ def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str])
 
 def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """The network is patched to lose no messages. Without the delivery check, the run would pass."""
-    seed = next(seed for seed in range(1, 100) if any(fault.kind == "loss" for fault in draw_faults(seed, 5.0)))
+    seed = next(
+        seed for seed in range(1, 100) if any(fault.kind == "connection loss" for fault in draw_faults(seed, 5.0))
+    )
     monkeypatch.setattr(Network, "loss", property(lambda self: 0.0, lambda self, value: None), raising=False)
     result = run_seed(seed)
     assert result.violation == "undelivered"
@@ -285,13 +287,13 @@ def test_slow_link_is_directed_and_ordered() -> None:
 def test_power_cut_waits_for_operation() -> None:
     """Each fault waits for the operation that its number selects. This cluster only has elections."""
     cluster = SimulatedCluster(3)
-    faults = Faults(cluster, [Fault("power cut in the middle", 0.0, 0.1, 0.0, number) for number in range(30)])
+    faults = Faults(cluster, [Fault("targeted power cut", 0.0, 0.1, 0.0, number) for number in range(30)])
     cluster.start()
     cluster.run(0.1)
     assert not faults.delivered
     assert len(cluster.alive) == 3
     cluster.run(2.0)
-    assert faults.delivered["power cut in the middle"] == faults.delivered["power cut"] > 0
+    assert faults.delivered["targeted power cut"] == faults.delivered["power cut"] > 0
     assert faults.undelivered == []
 
 
@@ -299,11 +301,11 @@ def test_recovers_from_zmq_raft_crash(caplog: pytest.LogCaptureFixture) -> None:
     """The crash leaves a partial file header, or entries without data. Recovery removes both."""
     cluster = SimulatedCluster(1, index_file_capacity=4)
     peer = cluster.peers["1"]
-    faults = Faults(cluster, [Fault("foreign crash", 0.5 * number, 0.1, 0.0, number) for number in range(1, 20)])
+    faults = Faults(cluster, [Fault("zmq-raft crash", 0.5 * number, 0.1, 0.0, number) for number in range(1, 20)])
     client = SimulatedClient(cluster, "c", Random(1), timeout=0.1)
     cluster.start()
     cluster.run(10.0)
-    assert faults.delivered["foreign crash"] == 19
+    assert faults.delivered["zmq-raft crash"] == 19
     for what in ("removing an unfinished index file", "which were not written completely and never acknowledged"):
         assert what in caplog.text
     assert len(client.acknowledged) > 20
@@ -324,7 +326,7 @@ def test_response_must_go_to_latest_request() -> None:
         responses.replied(peer, identity, request_id, accepted)
     responses.applied(peer, [request_id])
     responses.replied(peer, b"first", request_id, done)
-    with pytest.raises(Violation, match="route"):
+    with pytest.raises(Violation, match="missing response"):
         responses.iteration_finished(peer)
     responses.applied(peer, [request_id])
     responses.replied(peer, b"last", request_id, done)

@@ -195,7 +195,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
                 peer.disk.power_cut(self._crash_random)
                 self.on_end(peer, cut)
             except ZmqRaftError as error:
-                self.trace.note(self.now, f"{peer_id} does not start: {error}")
+                self.trace.note(self.now, f"{peer_id} fails to start: {error}")
                 peer.stop()
                 peer.disk.kill()
                 self.on_refusal(peer, error)
@@ -209,7 +209,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def close(self, peer_id: str) -> None:
         """Shut the peer down cleanly, like SIGTERM."""
-        self._stop(peer_id, "is closed")
+        self._stop(peer_id, "shuts down")
         peer = self.peers[peer_id]
         peer.disk.cut_after = None
         peer.log.close()
@@ -218,7 +218,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def power_cut(self, peer_id: str) -> None:
         """Cut the machine's power. Unsynced writes may be lost."""
-        self._stop(peer_id, "loses its power")
+        self._stop(peer_id, "loses power")
         self.peers[peer_id].disk.power_cut(self._crash_random)
 
     def wipe(self, peer_id: str) -> None:
@@ -241,7 +241,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.network.reset_all(peer_id)
 
     def ended(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        self.trace.note(self.now, f"{peer.id} ends: {failure!r}" if str(failure) else f"{peer.id} is cut off its power")
+        self.trace.note(self.now, f"{peer.id} crashes: {failure!r}" if str(failure) else f"{peer.id} loses power")
         self.invariants.stopping(peer)
         self.network.reset_all(peer.id)
         if isinstance(failure, PowerCut):
@@ -255,7 +255,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             raise Violation("failure", f"{peer.id} stopped: {failure}") from failure
 
     def _refuse(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        raise Violation("refusal", f"{peer.id} failed to start: {failure}") from failure
+        raise Violation("startup failure", f"{peer.id} failed to start: {failure}") from failure
 
     def iteration_finished(self, peer: SimulatedPeer) -> None:
         if peer.engine is not None:
@@ -268,7 +268,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.on_operation(peer, "election")
 
     def preparing(self, peer: SimulatedPeer) -> None:
-        self.on_operation(peer, "file")
+        self.on_operation(peer, "file allocation")
 
     def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         self.invariants.log_appended(peer, batch)
@@ -276,12 +276,12 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.on_operation(peer, "configuration")
 
     def log_truncated(self, peer: SimulatedPeer, index: int) -> None:
-        self.trace.note(self.now, f"{peer.id} cuts its log at {index}")
+        self.trace.note(self.now, f"{peer.id} truncates its log after {index}")
         self.invariants.log_truncated(peer, index)
         self.on_operation(peer, "truncation")
 
     def log_replaced(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
-        self.trace.note(self.now, f"{peer.id} installs the snapshot of {snapshot.index}")
+        self.trace.note(self.now, f"{peer.id} installs the snapshot at {snapshot.index}")
         self.invariants.log_replaced(peer, snapshot)
         self.on_operation(peer, "installation")
 

@@ -66,7 +66,7 @@ class Environment(Generic[_Peer]):
         """
         when, number, action = heapq.heappop(self._events)
         if number > _EVENTS_MAX:
-            raise Violation("spin", f"more than {_EVENTS_MAX} events by time {self.now}")
+            raise Violation("livelock", f"more than {_EVENTS_MAX} events by time {self.now}")
         self.now = max(self.now, when)
         action()
 

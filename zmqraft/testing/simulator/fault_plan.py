@@ -28,7 +28,7 @@ class Fault:
     number: int
 
     def __str__(self) -> str:
-        return f"{self.kind} at {self.at:.3f} s for {self.duration:.3f} s, strength {self.value:.3g} (#{self.number})"
+        return f"{self.kind} at {self.at:.3f} s for {self.duration:.3f} s, intensity {self.value:.3g} (#{self.number})"
 
 
 _Limits = tuple[float, float, float, float, int]
@@ -36,7 +36,7 @@ _Limits = tuple[float, float, float, float, int]
 #: For each kind: its probability, maximum duration, lowest and highest intensity, and maximum count per run.
 KINDS: dict[str, _Limits] = {
     "partition": (0.6, 3.0, -2, 7, 4),
-    "loss": (0.3, 3.0, 0.02, 0.3, 2),
+    "connection loss": (0.3, 3.0, 0.02, 0.3, 2),
     "reply loss": (0.3, 3.0, 0.02, 0.3, 2),
     "duplicates": (0.3, 4.0, 0.05, 0.5, 2),
     "delay": (0.4, 3.0, 0.01, 0.1, 2),
@@ -44,33 +44,33 @@ KINDS: dict[str, _Limits] = {
     "reconnect": (0.4, 0.0, 1, 6, 4),
     "kill": (0.4, 2.0, 0, 1, 3),
     "power cut": (0.5, 2.0, 0, 25, 4),
-    "power cut of all": (0.15, 1.0, 0, 1, 1),
-    "power cut in the middle": (0.4, 1.0, 0, 8, 5),
+    "cluster power cut": (0.15, 1.0, 0, 1, 1),
+    "targeted power cut": (0.4, 1.0, 0, 8, 5),
     "pause": (0.3, 3.0, 0, 1, 2),
     "slow disk": (0.3, 2.0, 0.002, 0.2, 2),
-    "hanging disk": (0.15, 1.0, 0.5, 2.0, 1),
+    "stalled disk": (0.15, 1.0, 0.5, 2.0, 1),
     "failed sync": (0.25, 1.0, 0, 1, 2),
     "full disk": (0.2, 1.5, 0, 1, 1),
-    "clock rate": (0.2, 3.0, 0.5, 2.0, 2),
-    "clock step": (0.2, 2.0, -32400, 32400, 2),
-    "foreign crash": (0.15, 1.0, 0, 1, 2),
-    "flipped bit": (0.08, 1.0, 0, 1, 1),
+    "clock drift": (0.2, 3.0, 0.5, 2.0, 2),
+    "clock jump": (0.2, 2.0, -32400, 32400, 2),
+    "zmq-raft crash": (0.15, 1.0, 0, 1, 2),
+    "bit flip": (0.08, 1.0, 0, 1, 1),
     "compaction": (0.6, 0.0, 0, 1, 8),
-    "change of members": (0.4, 0.0, 1, 5, 5),
-    "transfer": (0.2, 0.0, 0, 1, 3),
-    "little room": (0.2, 3.0, 0, 1, 2),
+    "membership change": (0.4, 0.0, 1, 5, 5),
+    "leadership transfer": (0.2, 0.0, 0, 1, 3),
+    "low disk space": (0.2, 3.0, 0, 1, 2),
     "misrouting": (0.3, 3.0, 0, 1, 2),
-    "half open": (0.2, 3.0, 0, 1, 2),
+    "half-open connection": (0.2, 3.0, 0, 1, 2),
     "low bandwidth": (0.2, 2.0, 10_000, 60_000, 2),
-    "wiped disk": (0.35, 0.5, 0, 1, 3),
-    "edited list": (0.25, 1.0, 1, 3, 2),
+    "disk wipe": (0.35, 0.5, 0, 1, 3),
+    "peer list change": (0.25, 1.0, 1, 3, 2),
 }
 #: These may also occur during bootstrap.
-_EARLY = ("partition", "slow link", "kill", "pause", "misrouting", "wiped disk")
+_EARLY = ("partition", "slow link", "kill", "pause", "misrouting", "disk wipe")
 #: Like `KINDS`, for applications with replicated objects.
 APPLICATION_KINDS: dict[str, _Limits] = {
-    "new program": (0.7, 1.0, 0, 1, 6),
-    "altered state": (0.25, 0.0, 0, 1, 1),
+    "code version change": (0.7, 1.0, 0, 1, 6),
+    "state corruption": (0.25, 0.0, 0, 1, 1),
 }
 
 

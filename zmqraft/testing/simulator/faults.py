@@ -82,7 +82,7 @@ class Faults:
             return
         self._begun.add(fault.kind)
         cluster.trace.note(cluster.now, f"*** {fault}")
-        getattr(self, "_" + fault.kind.replace(" ", "_"))(fault, Random(fault.number))
+        getattr(self, "_" + fault.kind.replace(" ", "_").replace("-", "_"))(fault, Random(fault.number))
 
     def _sustain(
         self,
@@ -184,7 +184,7 @@ class Faults:
             self._counted(counter),
         )
 
-    def _loss(self, fault: Fault, random: Random) -> None:
+    def _connection_loss(self, fault: Fault, random: Random) -> None:
         self._rate_of(fault, "loss", "broken")
 
     def _reply_loss(self, fault: Fault, random: Random) -> None:
@@ -242,10 +242,10 @@ class Faults:
 
         self._sustain(fault, begin, end)
 
-    def _half_open(self, fault: Fault, random: Random) -> None:
+    def _half_open_connection(self, fault: Fault, random: Random) -> None:
         """Silently drop a peer's connections, like a firewall. TCP keepalive detects it after the duration."""
         self._network.forget(self._victim(random).id, fault.duration)
-        self.delivered["half open"] += 1
+        self.delivered["half-open connection"] += 1
 
     def _low_bandwidth(self, fault: Fault, random: Random) -> None:
         bandwidth, victim = self._network.bandwidth, self._victim(random).id
@@ -277,9 +277,9 @@ class Faults:
 
         self._cluster.at(self._cluster.now + 0.3, on_timeout)
 
-    def _power_cut_in_the_middle(self, fault: Fault, random: Random) -> None:
+    def _targeted_power_cut(self, fault: Fault, random: Random) -> None:
         """Cut the power of the next peer that performs a chosen operation, a few disk changes into it."""
-        what = random.choice(("election", "file", *2 * ("configuration", "truncation", "installation")))
+        what = random.choice(("election", "file allocation", *2 * ("configuration", "truncation", "installation")))
         # A snapshot installation makes the most disk changes.
         changes = fault.value * 2 if what == "installation" else fault.value
         self._waiting.append((what, int(changes), fault.duration))
@@ -295,8 +295,8 @@ class Faults:
             return
         self._waiting.remove(waiting)
         _, peer.disk.cut_after, seconds = waiting
-        self._cluster.trace.note(self._cluster.now, f"*** {peer.id}: power cut in the middle of the {what}")
-        self.delivered["power cut in the middle"] += 1
+        self._cluster.trace.note(self._cluster.now, f"*** {peer.id}: power cut during {what}")
+        self.delivered["targeted power cut"] += 1
         incarnation = peer.incarnation
 
         def on_timeout() -> None:
@@ -310,10 +310,10 @@ class Faults:
         self.delivered["power cut"] += 1
         self._start_later(peer_id, seconds)
 
-    def _power_cut_of_all(self, fault: Fault, random: Random) -> None:
+    def _cluster_power_cut(self, fault: Fault, random: Random) -> None:
         for peer in self._cluster.alive:
             self._cluster.power_cut(peer.id)
-            self.delivered["power cut of all"] += 1
+            self.delivered["cluster power cut"] += 1
             self._start_later(peer.id, fault.duration * random.random())
 
     def _start_later(self, peer_id: str, seconds: float) -> None:
@@ -333,7 +333,7 @@ class Faults:
         if peer.engine is not None and self._corrupted.pop(peer.id, None) is not None:
             # The peer has repaired the entry locally or from other peers, and `Invariants.log_opened` found nothing
             # missing.
-            self.delivered["flipped bit"] += 1
+            self.delivered["bit flip"] += 1
 
     def _ended(self, peer: SimulatedPeer, failure: BaseException) -> None:
         if isinstance(failure, PowerCut):
@@ -357,7 +357,7 @@ class Faults:
         elif self._is_injected_failure(peer, failure):
             self._start_later(peer.id, 0.3)
         else:
-            raise Violation("refusal", f"{peer.id} failed to start: {failure}") from failure
+            raise Violation("startup failure", f"{peer.id} failed to start: {failure}") from failure
 
     def _is_expected_corruption(self, peer: SimulatedPeer, failure: CorruptionError) -> bool:
         """Return whether a flipped bit, or a torn write that looks like one, explains the corruption."""
@@ -367,7 +367,7 @@ class Faults:
         """Repair the log like `open_repaired`, from another peer's committed entries or snapshot."""
         damage = find_corrupt_entries(failure, fs=peer.disk)
         if damage is None:
-            raise Violation("refusal", f"{peer.id} cannot be repaired: {failure}") from failure
+            raise Violation("startup failure", f"{peer.id} cannot be repaired: {failure}") from failure
         others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, damage.last)]
         if others:
             # After a disk error, the next start retries the repair.
@@ -398,20 +398,20 @@ class Faults:
             writer.write(chunk)
         writer.finish().close()
 
-    def _new_program(self, fault: Fault, random: Random) -> None:
+    def _code_version_change(self, fault: Fault, random: Random) -> None:
         """Restart a peer, with the old or new application version if it runs one."""
         victim = self._victim(random)
         if self._applications is not None:
             self._applications.change(victim, random)
         self._cluster.kill(victim.id)
-        self.delivered["new program"] += 1
+        self.delivered["code version change"] += 1
         self._start_later(victim.id, fault.duration)
 
-    def _altered_state(self, fault: Fault, random: Random) -> None:
+    def _state_corruption(self, fault: Fault, random: Random) -> None:
         if self._applications is None or not self._applications.corrupt_state(self._victim(random)):
             self._retry(fault)
         else:
-            self.delivered["altered state"] += 1
+            self.delivered["state corruption"] += 1
 
     def _pause(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
@@ -420,7 +420,7 @@ class Faults:
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
-    def _wiped_disk(self, fault: Fault, random: Random) -> None:
+    def _disk_wipe(self, fault: Fault, random: Random) -> None:
         """Wipe a peer's disk, now or right after its next vote, provided that the others form a quorum."""
         if fault.value < 0.3:
             self._wipes_voter = True
@@ -444,7 +444,7 @@ class Faults:
             # A peer that lists only itself could not rejoin.
             cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
         cluster.wipe(victim.id)
-        self.delivered["wiped disk"] += 1
+        self.delivered["disk wipe"] += 1
         self._start_later(victim.id, seconds)
         return True
 
@@ -470,7 +470,7 @@ class Faults:
 
         self._sustain(fault, begin, end, lambda: victim.slow_iterations > before)
 
-    _hanging_disk = _slow_disk
+    _stalled_disk = _slow_disk
 
     def _failed_sync(self, fault: Fault, random: Random) -> None:
         """Fail the next sync, or the next sync of the state file. Fall back to any sync after the duration."""
@@ -507,7 +507,7 @@ class Faults:
 
         self._sustain(fault, begin, end, lambda: sum(peer.disk.refused_writes for peer in peers) > before)
 
-    def _little_room(self, fault: Fault, random: Random) -> None:
+    def _low_disk_space(self, fault: Fault, random: Random) -> None:
         """Report low free space on some disks. The leader must transfer leadership or reject updates."""
         peers = list(self._cluster.peers.values())
         disks = [peer.disk for peer in random.sample(peers, random.randint(1, len(peers)))]
@@ -518,7 +518,7 @@ class Faults:
 
         self._sustain(fault, lambda: set_free_size(0), lambda: set_free_size(DISK_SIZE))
 
-    def _foreign_crash(self, fault: Fault, random: Random) -> None:
+    def _zmq_raft_crash(self, fault: Fault, random: Random) -> None:
         """Leave a peer's files as if zmq-raft had crashed during an append."""
         victim = self._victim(random)
         if victim.in_iteration or victim.log.is_syncing or victim.disk.is_faulty:
@@ -526,10 +526,10 @@ class Faults:
             return
         self._cluster.close(victim.id)
         data, capacity = victim.settings.data, victim.settings.index_file_capacity
-        self.delivered["foreign crash"] += _simulate_zmq_raft_crash(victim.disk, str(data.log_path), capacity, random)
+        self.delivered["zmq-raft crash"] += _simulate_zmq_raft_crash(victim.disk, str(data.log_path), capacity, random)
         self._start_later(victim.id, fault.duration)
 
-    def _flipped_bit(self, fault: Fault, random: Random) -> None:
+    def _bit_flip(self, fault: Fault, random: Random) -> None:
         """Kill a peer, and flip a bit in the data, checksum or offset of a fully replicated entry."""
         cluster = self._cluster
         committed = len(cluster.invariants.committed)
@@ -557,11 +557,11 @@ class Faults:
 
     # --- clocks -------------------------------------------------------------------------------------------------------
 
-    def _clock_rate(self, fault: Fault, random: Random) -> None:
+    def _clock_drift(self, fault: Fault, random: Random) -> None:
         cluster, clock = self._cluster, self._victim(random).clock
         self._sustain(fault, lambda: clock.set_rate(fault.value, cluster.now), lambda: clock.set_rate(1.0, cluster.now))
 
-    def _clock_step(self, fault: Fault, random: Random) -> None:
+    def _clock_jump(self, fault: Fault, random: Random) -> None:
         clock = self._victim(random).clock
 
         def begin() -> None:
@@ -590,7 +590,7 @@ class Faults:
         # The process may stop before the compaction finishes.
         self._optional.add(fault.kind)
 
-    def _change_of_members(self, fault: Fault, random: Random) -> None:
+    def _membership_change(self, fault: Fault, random: Random) -> None:
         """Change the membership to a random set, which may include new and previously removed peers."""
         cluster, leader = self._cluster, self._cluster.leader()
         if (
@@ -611,9 +611,9 @@ class Faults:
         candidates = [peer.id for peer in cluster.alive if voters <= {peer.id, *peer.running.raft.configuration.urls}]
         ids = sorted(random.sample(candidates, min(int(fault.value), len(candidates))))
         self._operator().change_members(ids)
-        self.delivered["change of members"] += 1
+        self.delivered["membership change"] += 1
 
-    def _edited_list(self, fault: Fault, random: Random) -> None:
+    def _peer_list_change(self, fault: Fault, random: Random) -> None:
         """Grow the cluster like a rolling deployment: start new peers with the full list, then restart the rest."""
         cluster = self._cluster
         if not cluster.invariants.committed:
@@ -633,7 +633,7 @@ class Faults:
         for peer_id in old:
             cluster.set_peer_list(peer_id, old + new)
             cluster.at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
-        self.delivered["edited list"] += 1
+        self.delivered["peer list change"] += 1
 
     def _operator(self) -> SimulatedClient:
         if self.operator is None:
@@ -641,7 +641,7 @@ class Faults:
             self.operator.stop()
         return self.operator
 
-    def _transfer(self, fault: Fault, random: Random) -> None:
+    def _leadership_transfer(self, fault: Fault, random: Random) -> None:
         leader = self._cluster.leader()
         if leader is None or len(leader.running.link_urls) < 1:
             self._retry(fault)
@@ -654,7 +654,7 @@ class Faults:
                 leader.running.transfer.begin(target, local, "a fault", force=False)
 
         leader.call_soon(begin)
-        self.delivered["transfer"] += 1
+        self.delivered["leadership transfer"] += 1
 
     # --- healing ------------------------------------------------------------------------------------------------------
 
@@ -670,13 +670,13 @@ class Faults:
         if (
             not is_changing
             and self._all_are_admitted
-            and not self.delivered["edited list"]
+            and not self.delivered["peer list change"]
             and all(is_quorum(rest, configuration.voters) for configuration in known)
         ):
             victim.is_down_permanently = True
             if victim.engine is not None:
                 cluster.kill(victim.id)
-            cluster.trace.note(cluster.now, f"*** {victim.id} does not come back")
+            cluster.trace.note(cluster.now, f"*** {victim.id} stays down permanently")
 
     def heal(self) -> None:
         """End all faults, and restart the stopped peers, except possibly one."""
@@ -685,7 +685,7 @@ class Faults:
             self.delivered[kind] += is_delivered()
         self._active.clear()
         cluster, network = self._cluster, self._network
-        cluster.trace.note(cluster.now, "*** everything heals")
+        cluster.trace.note(cluster.now, "*** all faults healed")
         self._maybe_keep_one_down()
         network.loss = network.reply_loss = network.duplicates = 0.0
         network.delay_max = 0.001

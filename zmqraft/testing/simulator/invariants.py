@@ -74,7 +74,7 @@ class Agreement:
         term, commit_index = raft.current_term, raft.commit_index
         if term < seen[0] or commit_index < seen[1]:
             raise Violation(
-                "monotony", f"{peer_id}: (term, commit index) regressed from {seen} to {term, commit_index}"
+                "monotonicity", f"{peer_id}: (term, commit index) regressed from {seen} to {term, commit_index}"
             )
         self._seen[peer_id] = (term, commit_index)
         if not engine.last_applied <= commit_index <= raft.log.last_index:
@@ -100,7 +100,7 @@ class Agreement:
             )
         if found.kind is EntryType.STATE and self.indexes.setdefault(found.request_id, index) != index:
             other = self.indexes[found.request_id]
-            raise Violation("applied twice", f"update {found.request_id.hex()} is at {other} and at {index}")
+            raise Violation("duplicate update", f"update {found.request_id.hex()} is at {other} and at {index}")
         self.committed.append(found)
         return True
 
@@ -416,7 +416,8 @@ class Invariants(Agreement):
         is_leading = raft.role is Role.LEADER and known.leads_in == raft.current_term
         if is_leading and known.log[raft.commit_index - 1].term != raft.current_term:
             raise Violation(
-                "own term", f"{peer.id} commits {raft.commit_index}, which is not of its term {raft.current_term}"
+                "current-term commit",
+                f"{peer.id} commits {raft.commit_index}, which is not of its term {raft.current_term}",
             )
 
     def _check_leader(self, peer: SimulatedPeer, known: _PeerModel) -> None:
@@ -427,7 +428,7 @@ class Invariants(Agreement):
         is_late = peer.log.is_syncing and sync_term == term and peer.iteration_began >= late_at
         # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:
-            raise Violation("hanging disk", f"{peer.id} is still leader, although its disk has stalled since {since}")
+            raise Violation("stalled disk", f"{peer.id} is still leader, although its disk has stalled since {since}")
         if len(known.log) > raft.commit_index + UNCOMMITTED_MAX:
             self._check_bound(peer)
         if known.leads_in != term:
@@ -528,9 +529,11 @@ class Invariants(Agreement):
         """
         log = peer.log
         if log.first_index <= match <= log.last_index and not self._is_durable(peer, match):
-            raise Violation("promise", f"{peer.id} acknowledges {match}, which is not durable")
+            raise Violation("persistence", f"{peer.id} acknowledges {match}, which is not durable")
         if match > len(self.logs[peer.id]):
-            raise Violation("promise", f"{peer.id} acknowledges {match}, but its log ends at {len(self.logs[peer.id])}")
+            raise Violation(
+                "persistence", f"{peer.id} acknowledges {match}, but its log ends at {len(self.logs[peer.id])}"
+            )
 
     def _check_hint(self, peer: SimulatedPeer, previous: int, conflict: int) -> None:
         """Check that a conflict hint skips a whole term, so that backtracking takes one RPC per term (Raft, §5.3).
@@ -550,16 +553,16 @@ class Invariants(Agreement):
         """Check that a term and vote are persisted before they are sent. Votes in past terms are exempt."""
         stored = peer.persistence
         if not self._is_durable(peer, str(stored.path)):
-            raise Violation("promise", f"{peer.id} sends term {term}, but its state file is not durable")
+            raise Violation("persistence", f"{peer.id} sends term {term}, but its state file is not durable")
         if stored.current_term < term or (vote and stored.current_term == term and stored.voted_for != vote):
             raise Violation(
-                "promise",
+                "persistence",
                 f"{peer.id} sends term {term}, vote {vote}, but has stored {stored.current_term}, {stored.voted_for}",
             )
         if vote is not None:
             other = self._models[peer.id].votes.setdefault(term, vote)
             if other != vote:
-                raise Violation("two votes", f"{peer.id} votes for {other} and for {vote} in term {term}")
+                raise Violation("double vote", f"{peer.id} votes for {other} and for {vote} in term {term}")
 
     def update_acknowledged(self, request_id: bytes, index: int) -> None:
         """Check an acknowledgment as `Agreement` does, and count it."""

@@ -74,7 +74,9 @@ class ProtocolInvariants:
         if not (is_waiting and raft.is_configuration_known) or has_grace or was_paused:
             self._waiting[peer.id] = (peer.iteration_began, raft.role, peer.incarnation)
         elif not in_iteration and peer.iteration_began - since > self._campaign_timeout(peer):
-            raise Violation("idle", f"{peer.id} has had no leader contact since {since}, but does not campaign")
+            raise Violation(
+                "missed election", f"{peer.id} has had no leader contact since {since}, but does not campaign"
+            )
 
     @staticmethod
     def _campaign_timeout(peer: SimulatedPeer) -> float:
@@ -88,15 +90,15 @@ class ProtocolInvariants:
     def vote_replied(self, peer: SimulatedPeer, term: int, *, granted: bool, is_pre_vote: bool) -> None:
         """Check that the response has the current term (Raft, §5.1), and check leader stickiness (§6)."""
         if term < peer.iteration_term:
-            raise Violation(
-                "stated term", f"{peer.id} responds with term {term}, but was in term {peer.iteration_term}"
-            )
+            raise Violation("stale term", f"{peer.id} responds with term {term}, but was in term {peer.iteration_term}")
         contact_at, incarnation, contact_term = self._leader_contact.get(peer.id, (0.0, 0, 0))
         since = peer.iteration_began - contact_at
         is_recent = 0 < since < peer.settings.election_timeout_min / 1000 - _EPSILON_S
         has_new_term = max(contact_term, peer.iteration_term) < term
         if incarnation == peer.incarnation and has_new_term and is_recent:
-            raise Violation("disturbed", f"{peer.id} moves to term {term} only {since:.3f} s after leader contact")
+            raise Violation(
+                "leader stickiness", f"{peer.id} moves to term {term} only {since:.3f} s after leader contact"
+            )
         if granted:
             self._reset_timer(peer)
         elif is_pre_vote:
@@ -181,4 +183,6 @@ class ResponseTracker:
                 and not any(frames is request.frames for _, frames in peer.inbox)
             )
             if is_owed:
-                raise Violation("route", f"{peer.id} applied update {request.request_id.hex()}, but did not respond")
+                raise Violation(
+                    "missing response", f"{peer.id} applied update {request.request_id.hex()}, but did not respond"
+                )

@@ -297,7 +297,7 @@ class _Run:
         if leader is None or leader.running.raft.is_changing:
             return False
         members = sorted(leader.running.raft.configuration.urls)
-        if leader.running.learners(leader.now()) and self.faults.delivered["edited list"]:
+        if leader.running.learners(leader.now()) and self.faults.delivered["peer list change"]:
             return False
         if not all(map(cluster.invariants.is_admitted, members)):
             return False
