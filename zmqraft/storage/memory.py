@@ -101,7 +101,7 @@ class MemoryLog(IndexedLog):
         requests = RequestIndex(request_id_ttl, request_id_cache_max, clock)
         requests.expire_until(snapshot.context.requests_expired_until)
         requests.add_packed(snapshot.context.request_ids, snapshot.index)
-        super().__init__("the log in memory", LogIndexes(requests), snapshot, snapshot.index)
+        super().__init__("the in-memory log", LogIndexes(requests), snapshot, snapshot.index)
         self._frames: list[bytes] = []
         self._durable_frames: list[bytes] = []
         # Length of the prefix that both lists are known to share.
@@ -244,7 +244,7 @@ class MemoryPersistence(FailStop, PersistenceBase):
     _peers: PeersValue | None = None
 
     def __init__(self) -> None:
-        super().__init__("the state in memory")
+        super().__init__("the in-memory state")
 
     @property
     def peers(self) -> PeersValue | None:

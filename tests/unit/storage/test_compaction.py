@@ -293,7 +293,7 @@ def test_discards_invalid_pending_snapshot(caplog: pytest.LogCaptureFixture, tmp
     assert log.find_snapshot() is None
     SnapshotFile.create(tmp_path / "snap.next", 5, 1).close()
     assert log.find_snapshot() is None
-    for part in ("incomplete", "breaks off", "not newer than the log's snapshot (index 5)"):
+    for part in ("incomplete", "is truncated", "not newer than the log's snapshot (index 5)"):
         assert part in caplog.text
     assert not list(tmp_path.glob("snap.*"))
     log.close()

@@ -578,7 +578,7 @@ def test_failed_preallocation_stops_log() -> None:
     log = open_log(probe)
     log.append(batch(1, 6))
     probe.fail_at = len(probe.events)
-    with pytest.raises(StorageFailedError, match="make the file for entry 8 ahead"):
+    with pytest.raises(StorageFailedError, match="preallocate the file for entry 8"):
         log.prepare()
     assert not log.needs_preparation
     with pytest.raises(StorageFailedError):

@@ -307,7 +307,7 @@ def test_rejects_corrupt_record(garbage: bytes, part: str) -> None:
     with pytest.raises(CorruptionError) as caught:
         open_on(disk)
     message = str(caught.value)
-    assert f"/raft.pers: the record at offset {offset} is damaged" in message
+    assert f"/raft.pers: the record at offset {offset} is corrupt" in message
     assert part in message
     assert "backup only if" in message, "a single peer that starts from an old copy can lose acknowledged writes"
     assert "\n" not in message
@@ -317,7 +317,7 @@ def test_rejects_corrupt_record(garbage: bytes, part: str) -> None:
 def test_rejects_corrupt_length() -> None:
     later = [msgpack.packb({"currentTerm": term}) for term in (6, 7, 8)]
     disk = on_disk(msgpack.packb(FIRST) + b"\xde\0\x10" + later[0][1:] + later[1][1:] + later[2][1:])
-    with pytest.raises(CorruptionError, match=r"the record at offset 25 has a damaged length"):
+    with pytest.raises(CorruptionError, match=r"the record at offset 25 has a corrupt length"):
         open_on(disk)
 
 

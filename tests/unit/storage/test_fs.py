@@ -125,7 +125,7 @@ def test_free_space_threshold_has_hysteresis() -> None:
         disk.free_size = free_kib << 10
         results.append(space.shortage())
     assert [result is None for result in results] == [True, False, False, True, True]
-    assert results[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to take updates"
+    assert results[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to accept writes"
 
 
 def test_is_disk_full() -> None:

@@ -74,7 +74,7 @@ def test_removes_newest_file_with_lost_header_sectors(tmp_path: Path, zeros: tup
 def test_rejects_zeroed_header_before_entries(tmp_path: Path, last: int, size: int) -> None:
     make_plain_log(tmp_path, last)
     patch(file(tmp_path, 8), 0, bytes(size))
-    assert_corrupt(tmp_path, str(file(tmp_path, 8)), "the header breaks off at offset 0")
+    assert_corrupt(tmp_path, str(file(tmp_path, 8)), "the header is truncated at offset 0")
 
 
 @pytest.mark.parametrize("size", [28, 60])
@@ -88,7 +88,7 @@ def test_rejects_truncated_header_with_entries_in_table(tmp_path: Path, size: in
 def test_rejects_older_file_with_incomplete_header(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 10)
     file(tmp_path, 1).write_bytes(b"")
-    assert_corrupt(tmp_path, str(file(tmp_path, 1)), "the header breaks off at offset 0 of 0 bytes")
+    assert_corrupt(tmp_path, str(file(tmp_path, 1)), "the header is truncated at offset 0 of 0 bytes")
 
 
 # --- the tail --------------------------------------------------------------------------------------------------------
@@ -141,7 +141,7 @@ def test_corrupt_free_offset_adds_no_entry(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "whole", path)
         set_slot(file(path, 8), 5, 1 << bit)
         if 1 << bit <= 5 * 24:
-            assert_corrupt(path, "is not above the one before it")
+            assert_corrupt(path, "does not exceed the previous offset")
         else:
             assert_opens(path, entries(1, 12))
 
@@ -206,7 +206,7 @@ def test_rejects_unordered_offsets(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 12)
     path = file(tmp_path, 8)
     set_slot(path, 2, slot(path, 1))
-    assert_corrupt(tmp_path, str(path), "offset 48 of entry 10, stored at 32, is not above the one before it, 48")
+    assert_corrupt(tmp_path, str(path), "offset 48 of entry 10, stored at 32, does not exceed the previous offset, 48")
 
 
 def test_rejects_missing_file(tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ def test_io_error_leaves_old_or_new_snapshot(number: int, code: int) -> None:
     ("offset", "data", "part"),
     [
         (0, b"XNAP", "begins with b'XNAP'"),
-        (4, b"\x18", "the length 24 at offset 4 is below 28|the header breaks off|segment"),
+        (4, b"\x18", "the length 24 at offset 4 is below 28|the header is truncated|segment"),
         (8, b"\2", "version 2 at offset 8"),
         (18, b"\xff", "out of range"),
         (28, b"\x09", "bytes where .* are expected, 9 of data"),
@@ -165,7 +165,7 @@ def test_missing_and_unusable_paths(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(StorageError, match=r"cannot open the snapshot .*Not a directory"):
         SnapshotFile.open(tmp_path / "file" / "snap")
-    with pytest.raises(StorageFailedError, match="cannot create it: Not a directory"):
+    with pytest.raises(StorageFailedError, match="cannot create the file: Not a directory"):
         SnapshotWriter(tmp_path / "file" / "snap", 1, 1)
     with pytest.raises(ValueError, match="a snapshot cannot have index -1"):
         SnapshotWriter(tmp_path / "snap", -1, 1)

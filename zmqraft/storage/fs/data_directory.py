@@ -110,4 +110,4 @@ class DiskSpace:
         self._is_short = free < required
         if not self._is_short:
             return None
-        return f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to take updates"
+        return f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"

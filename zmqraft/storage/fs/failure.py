@@ -42,7 +42,7 @@ class FailStop:
         """Raise StorageFailedError if an earlier write failed."""
         if self.failure is not None:
             raise StorageFailedError(
-                f"an earlier write to {self._name} failed ({describe(self.failure)}); remove the cause and "
+                f"an earlier write to {self._name} failed ({describe(self.failure)}); fix the cause and "
                 "restart the peer"
             ) from self.failure
 

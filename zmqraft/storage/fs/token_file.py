@@ -67,7 +67,7 @@ def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: by
     for _ in range(_SEGMENTS_MAX):
         head = fs.pread(handle, _HEAD.size, offset)
         if len(head) < _HEAD.size or not any(head):
-            problem = f"the header breaks off at offset {offset} of {size} bytes, before its segment {last.decode()}"
+            problem = f"the header is truncated at offset {offset} of {size} bytes, before its segment {last.decode()}"
             raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
         token, length = _HEAD.unpack(head)
         if not segments and token != first:

@@ -327,7 +327,7 @@ class FileLog(IndexedLog):
                     newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
             if self.failure is None and self._needs_spare:
                 first_index = newest.next_file_index
-                with self.writing(f"make the file for entry {first_index} ahead"):
+                with self.writing(f"preallocate the file for entry {first_index}"):
                     self._close_spare()
                     self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
                     # The next file will probably have about as much data as this one.
@@ -407,7 +407,7 @@ class FileLog(IndexedLog):
             self._dirty = False
 
     def shortage(self) -> str | None:
-        with self.writing("look at the disk"):
+        with self.writing("check free space"):
             # Also checked here, so that an idle peer detects a deleted log.
             self._check_in_place()
             return self._space.shortage()

@@ -120,7 +120,7 @@ class IndexFile:
         head = fs.pread(handle, _HEAD.size, 0)
         if len(head) < _HEAD.size:
             raise corruption_error(
-                path, f"the header breaks off at offset {len(head)}", len(head), kind=IncompleteHeaderError
+                path, f"the header is truncated at offset {len(head)}", len(head), kind=IncompleteHeaderError
             )
         _, length, version, capacity, first_index = _HEAD.unpack(head)
         if version != _VERSION:
@@ -236,7 +236,7 @@ class IndexFile:
     def unordered_error(self, position: int, end: int, before: int) -> CorruptionError:
         """Build the error for an offset that does not exceed the previous one."""
         index, offset = self.first_index + position, TABLE_OFFSET + _SLOT_SIZE * position
-        problem = f"offset {end} of entry {index}, stored at {offset}, is not above the one before it, {before}"
+        problem = f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {before}"
         return corruption_error(self.path, problem, offset, index)
 
     # --- reading --------------------------------------------------------------------------------------------------

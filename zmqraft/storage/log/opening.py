@@ -352,9 +352,7 @@ def _match_snapshot(
         return contents
     path, first_index, last_index = contents.files[0].path, contents.files[0].first_index, contents.last_index
     if first_index > snapshot.index + 1:
-        message = (
-            f"entries {snapshot.index + 1} to {first_index - 1} are missing: neither the snapshot nor a file has them"
-        )
+        message = f"entries {snapshot.index + 1} to {first_index - 1} are missing from both the snapshot and the log"
         raise corruption_error(path, message, 16, first_index)
     if last_index < snapshot.index or _conflicts(contents, snapshot):
         return discard_log(directory, contents, snapshot, findings)

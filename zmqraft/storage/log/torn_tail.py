@@ -338,9 +338,9 @@ def _count_within_file(file: IndexFile) -> int:
         raise corruption_error(
             file.path,
             f"the file ends at {file.data_offset + available}, within its last entry {file.last_index}, "
-            f"which takes the bytes from {file.file_offset(file.last_index)} to "
+            f"which spans the bytes from {file.file_offset(file.last_index)} to "
             f"{file.data_offset + file.data_size}: either a crash tore the entry, or its offset, stored at "
-            f"{TABLE_OFFSET + 4 * (file.count - 1)}, is damaged",
+            f"{TABLE_OFFSET + 4 * (file.count - 1)}, is corrupt",
             file.data_offset + available,
             file.last_index,
         )

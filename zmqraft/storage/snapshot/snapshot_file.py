@@ -359,7 +359,7 @@ class SnapshotWriter(FailStop):
         self._blocks = array("I")
         header = self._header_prefix(0) + self._header_suffix
         self._data_offset = len(header)
-        with self.writing("create it"):
+        with self.writing("create the file"):
             self._handle = fs.open(self._temporary_path, write=True, truncate=True)
             try:
                 fs.pwrite(self._handle, header, 0)
@@ -421,7 +421,7 @@ class SnapshotWriter(FailStop):
             StorageFailedError: A write or sync failed.
         """
         handle = self._open_handle()
-        with self.writing("finish it"):
+        with self.writing("finish the file"):
             self._fs.pwrite(
                 handle, self._header_prefix(_checksum(self._header_prefix(0) + self._header_suffix, self._data_crc)), 0
             )

@@ -183,16 +183,16 @@ class _Reader:
         """Classify a record that extends past EOF. If it contains another record, its length is corrupt."""
         tail = self._content[offset:]
         if _ends_with_checksum(tail) and not self._is_torn(tail, offset):
-            return self._error(offset, "is complete, but its length is damaged")
+            return self._error(offset, "is complete, but its length is corrupt")
         for key in self._fields:
             if tail.count(msgpack.packb(key)) > 1:
-                return self._error(offset, "has a damaged length: it contains other records")
+                return self._error(offset, "has a corrupt length: it contains other records")
         return TornRecord(offset, "it is truncated")
 
     def _classify_invalid(self, offset: int, problem: str) -> TornRecord | CorruptionError:
         """Classify invalid bytes: a torn write if a crash can explain them, and corruption otherwise."""
         if not self._is_torn(self._content[offset:], offset):
-            return self._error(offset, f"is damaged: {problem}")
+            return self._error(offset, f"is corrupt: {problem}")
         return TornRecord(offset, "it contains zeros")
 
     def _error(self, offset: int, problem: str) -> CorruptionError:
