@@ -648,7 +648,7 @@ cdef class BatchBuilder:
             )
 
     cdef str term_goes_back(self, term):
-        return f"the term goes back from {self.last_term} to {term} at position {self.count}"
+        return f"the term decreases from {self.last_term} to {term} at position {self.count}"
 
     cdef EntryBatch take(self, long long first_index):
         cdef _Memory memory

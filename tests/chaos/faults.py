@@ -666,7 +666,7 @@ class FaultInjector:
                     if "no change" in error.reason:
                         return
                     # Other faults can keep a new peer from copying the log.
-                    if "a majority would need" not in error.reason:
+                    if "a quorum would need" not in error.reason:
                         raise
 
     def _restart_timeout(self) -> None:

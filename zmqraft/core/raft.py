@@ -271,7 +271,7 @@ class Raft:
 
     @property
     def _unknown_reason(self) -> str:
-        return f"the reason is not known to {self.id}"
+        return f"reason unknown to {self.id}"
 
     @property
     def _can_campaign(self) -> bool:
@@ -431,7 +431,7 @@ class Raft:
             if now >= self.tick_at and now >= self._renew_quorum(now):
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
                 silence_ms = (now - self._quorum_contact_at(now)) * 1000
-                self.step_down(now, f"no majority has answered {self.id} for {silence_ms:.0f} ms")
+                self.step_down(now, f"no quorum responded to {self.id} for {silence_ms:.0f} ms")
             for peer_id in [peer_id for peer_id, each in self.progress.items() if now >= each.leaves_at]:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self._election_at:
@@ -441,7 +441,7 @@ class Raft:
             self._draw_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
-                self.become_follower(self.current_term, now, f"{self.id} is not a member any more")
+                self.become_follower(self.current_term, now, f"{self.id} is no longer a member")
             elif not self._can_campaign:
                 return
             elif self._prevent_spiral_elections:
@@ -461,7 +461,7 @@ class Raft:
         if self.role is Role.CANDIDATE:
             return self.reason  # The previous election had no winner.
         if self.leader_id is None or self.leader_contact_at == -math.inf:
-            return "there was no leader"
+            return "no known leader"
         return f"no heartbeat from {self.leader_id} for {(now - self.leader_contact_at) * 1000:.0f} ms"
 
     def note_stall(self, now: float) -> None:

@@ -368,7 +368,7 @@ class BatchBuilder:
         self._add(bytes(frame), term)
 
     def _term_goes_back(self, term: int) -> str:
-        return f"the term goes back from {self._last_term} to {term} at position {len(self._parts)}"
+        return f"the term decreases from {self._last_term} to {term} at position {len(self._parts)}"
 
     def _add(self, frame: bytes, term: int) -> None:
         self._parts.append(frame)

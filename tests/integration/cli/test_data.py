@@ -128,7 +128,7 @@ def test_inspect_file_states(data: Path) -> None:
     with open(data / "raft.pers", "ab") as file:
         file.write(b"\x82\xa5")
     states = [record["state"] for record in objects("inspect", data, status=1)[2:]]
-    assert states == ["DAMAGED", "closed", "DAMAGED", "torn"]
+    assert states == ["CORRUPT", "closed", "CORRUPT", "torn"]
     assert {record["state"] for record in objects("inspect", COMPAT / "multifile")[2:]} == {"unknown"}
 
 

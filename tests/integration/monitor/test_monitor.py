@@ -82,7 +82,7 @@ def test_leader_and_follower_metrics(tmp_path: Path) -> None:
 
 
 def test_leader_own_report_takes_precedence() -> None:
-    unknown = "the reason is not known to c"
+    unknown = "reason unknown to c"
     changes: dict[str, Changes] = {
         "a": [("a", 1, 10.0, "started"), (None, 1, 20.0, "no majority"), ("b", 2, 21.5, "a is silent")],
         "b": [("a", 1, 10.1, "started"), (None, 1, 20.5, "a is silent"), ("b", 2, 21.0, "a is silent")],

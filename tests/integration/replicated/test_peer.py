@@ -337,7 +337,7 @@ def test_the_objects_of_all_peers_fail(
         caplog.clear()
         attempts.clear()
         wait_for(lambda: len(attempts) == 3 and min(attempts.values()) > 1, "more attempts")
-        assert "was asked to hand over" not in caplog.text  # no other leader would be better
+        assert "received a transfer request" not in caplog.text  # no other leader would be better
         for peer in (a, b, c):
             with pytest.raises(ReplicaFailedError, match=r"put it back.*\. No other peer has a state to copy"):
                 peer.refresh()

@@ -241,7 +241,7 @@ def test_lagging_consumer_gets_compacted_error(settings: Settings) -> None:
 def test_rejects_consumers_with_zmq_raft_members(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "_REFUSALS_MAX", 1)
     with peer_with(settings, Lines()) as peer, subscriber_of(peer) as subscriber:  # noqa: SIM117
-        with pytest.raises(ConfigUpdateRefusedError, match="2 may run zmq-raft, which does not know consumers"):
+        with pytest.raises(ConfigUpdateRefusedError, match="2 may run zmq-raft, which does not support consumers"):
             list(subscriber)
 
 

@@ -77,7 +77,7 @@ def test_updates_require_majority_with_free_space() -> None:
     cluster.run(2.0)
     cluster.commit(b"two have space")
     set_free_space([other], available=False)
-    assert f"nearly full are those of {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
+    assert f"the disk is nearly full on {', '.join(sorted((one.id, other.id)))}" in refused(cluster)
     set_free_space([one], available=True)
     cluster.run(2.0)
     cluster.commit(b"two have space again")

@@ -284,7 +284,7 @@ class TestReasons:
         cluster, old, others = self.started()
         cluster.partition([old], others)
         cluster.run(1.0)
-        assert self.reasons(cluster, old, 1) == [(None, f"no majority has answered {old} for some ms")]
+        assert self.reasons(cluster, old, 1) == [(None, f"no quorum responded to {old} for some ms")]
 
     def test_transferred_leadership(self) -> None:
         cluster, old, _ = self.started()
@@ -299,7 +299,7 @@ class TestReasons:
         cluster.crash(other_id)
         cluster.start(other_id)
         cluster.run(1.0)
-        assert self.reasons(cluster, other_id, 1) == [(leader_id, f"the reason is not known to {other_id}")]
+        assert self.reasons(cluster, other_id, 1) == [(leader_id, f"reason unknown to {other_id}")]
 
     def test_sanitizes_remote_reason(self) -> None:
         cluster, _, (one, other) = self.started()

@@ -62,7 +62,7 @@ def test_read_quota_per_client(monkeypatch: pytest.MonkeyPatch) -> None:
         reads.cluster.run(1.0)
         assert [bool(reads.response(each)) for each in greedy] == [True] * 10 + [False] * 4
         assert [bool(reads.response(each)) for each in others] == [True] * 6 + [False] * 2
-        assert (dropped["too many reads of a client"], dropped["too many reads"]) == (4 * times, 2 * times)
+        assert (dropped["too many reads per client"], dropped["too many reads"]) == (4 * times, 2 * times)
 
 
 def test_single_node_reads_immediately() -> None:

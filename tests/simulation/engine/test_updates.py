@@ -330,7 +330,7 @@ def test_update_quota_per_client(
         others = [cluster.update(leader.id, data, client=b"%d" % number) for number in (1, 1, 2, 2, 3, 3, 4, 4)]
         cluster.run(0.05)
         assert leader.running.dropped - before == {
-            "too many uncommitted updates of a client": 4,
+            "too many uncommitted updates per client": 4,
             "too many uncommitted updates": 2,
         }
         cluster.heal()

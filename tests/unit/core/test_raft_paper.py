@@ -248,7 +248,7 @@ def test_follower_starts_election_on_timeout() -> None:
     raft = make_raft(1, 1)
     raft.tick(1.0)
     assert (raft.role, raft.current_term, raft.voted_for) == (Role.CANDIDATE, 2, "1")
-    request = RequestVote("1", 2, 2, 1, False, "there was no leader")
+    request = RequestVote("1", 2, 2, 1, False, "no known leader")
     assert [raft.message_to(peer_id, 1.0) for peer_id in "123"] == [None, request, request]
 
 
@@ -747,7 +747,7 @@ def test_read_survives_lost_append() -> None:
 def test_failed_pre_vote_keeps_term() -> None:
     raft = make_raft(1, pre_vote=True)
     raft.tick(1.0)
-    assert raft.message_to("2", 1.0) == RequestVote("1", 1, 1, 1, True, "there was no leader")
+    assert raft.message_to("2", 1.0) == RequestVote("1", 1, 1, 1, True, "no known leader")
     for now in range(2, 10):
         raft.tick(now)
     assert (raft.role, raft.current_term, raft.voted_for) == (Role.CANDIDATE, 1, None)
@@ -758,7 +758,7 @@ def test_pre_vote_quorum_starts_election() -> None:
     raft.tick(1.0)
     raft.step_vote_reply("2", VoteReply(1, True), 1.0)
     assert (raft.role, raft.current_term, raft.voted_for) == (Role.CANDIDATE, 2, "1")
-    assert raft.message_to("2", 1.0) == RequestVote("1", 2, 1, 1, False, "there was no leader")
+    assert raft.message_to("2", 1.0) == RequestVote("1", 2, 1, 1, False, "no known leader")
 
 
 def test_election_term_exceeds_pre_vote_replies() -> None:

@@ -51,7 +51,7 @@ def test_invalid_entry_leaves_builder_unchanged(log_index: ModuleType) -> None:
 def test_builder_rejects_decreasing_term(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
     builder.append_frame(FRAMES[3])
-    with pytest.raises(RemoteProtocolError, match="the term goes back from 5 to 1 at position 1"):
+    with pytest.raises(RemoteProtocolError, match="the term decreases from 5 to 1 at position 1"):
         builder.append_frame(FRAMES[0])
     builder.finish(1)
     builder.append_frame(FRAMES[0])

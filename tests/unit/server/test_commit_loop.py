@@ -535,4 +535,4 @@ def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPat
     assert clusters[0].peers["1"].entries() == clusters[1].peers["1"].entries()
     assert clusters[0].peers["1"].log.last_index > 300
     assert offered.dropped["too many uncommitted updates"] > 0
-    assert offered.dropped["too many uncommitted updates of a client"] > 0
+    assert offered.dropped["too many uncommitted updates per client"] > 0

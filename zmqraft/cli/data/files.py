@@ -37,7 +37,7 @@ File states:
   torn        a crash interrupted a write
   changed     modified by zmq-raft
   unknown     has no checksums
-  DAMAGED     corrupt; the exit status is 1"""
+  CORRUPT     fails verification; the exit status is 1"""
 _VERIFY_STATES = """\b
 File states:
   ok       all checksums match
@@ -103,7 +103,7 @@ def inspect(path: str, as_json: bool) -> int:
 def _file_record(path: str, kind: Kind, info: FileInfo) -> dict[str, Any]:
     record = {"path": path, "kind": kind.value, **to_json_value(info.values)}
     if info.error is not None:
-        record |= {"state": "DAMAGED", "error": corruption_detail(info.error), "errorOffset": info.error.offset}
+        record |= {"state": "CORRUPT", "error": corruption_detail(info.error), "errorOffset": info.error.offset}
     elif not record["checksums"]:
         record["state"] = "unknown"
     elif record.get("tornAt") is not None:

@@ -93,7 +93,7 @@ class DiskMonitor:
         low = self._low_peers(now)
         if not low or is_quorum(self._peers_with_space(now), self._raft.configuration.voters):
             return None
-        return f"too few peers have room on their disks; nearly full are those of {', '.join(sorted(low))}"
+        return f"no quorum has free disk space; the disk is nearly full on {', '.join(sorted(low))}"
 
     def successors(self, now: float) -> set[str]:
         """Return the peers that could take over from a leader that is low on space."""

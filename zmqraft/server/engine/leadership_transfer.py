@@ -223,7 +223,7 @@ class TransferRequests:
             try:
                 if not raft.is_leader:
                     raise NotLeaderError(raft.leader_id)
-                self._transfer.begin(target_id, now, f"{raft.id} was asked to hand over", force=False)
+                self._transfer.begin(target_id, now, f"{raft.id} received a transfer request", force=False)
             except (NotLeaderError, ValueError) as error:
                 future.set_exception(error)
             else:

@@ -187,4 +187,4 @@ class LogWriter:
         if now >= self.sync_deadline and self.lags_quorum:
             limit = f"{self._timeout + self._raft.disk_allowance:.1f} s"
             logger.warning("%s: log sync has taken more than %s; stepping down", self._raft.id, limit)
-            self._raft.step_down(now, f"a sync of {self._raft.id} takes more than {limit}")
+            self._raft.step_down(now, f"fsync on {self._raft.id} exceeded {limit}")

@@ -156,7 +156,7 @@ class HostLoop:
         logger.info(
             "%s: %s in term %d: %s",
             raft.id,
-            "there is no leader" if leader_id is None else f"{leader_id} leads",
+            "no leader" if leader_id is None else f"{leader_id} is the leader",
             term,
             reason,
             extra={"event": "leader", "leader": leader_id, "term": term, "reason": reason},

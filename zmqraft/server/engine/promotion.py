@@ -106,6 +106,6 @@ class Promotion:
             return False
         raise ChangeRefusedError(
             "Error",
-            f"a majority would need {', '.join(sorted(missing))}, which the leader cannot reach or which is not "
+            f"a quorum would need {', '.join(sorted(missing))}, which the leader cannot reach or which is not "
             "admitted (see its log). Start new peers first, remove dead members first, and change one member at a time",
         )

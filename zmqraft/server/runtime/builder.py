@@ -163,7 +163,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
     if different := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
         logger.warning(
-            "the list of peers lacks these members, or has other urls for them: %s. Editing the list only adds peers. "
+            "these members are missing from the peer list or have other URLs: %s. Editing the list only adds peers. "
             "To see the members, run: zmqraft member list -c FILE",
             ", ".join(sorted(different)),
         )

@@ -613,7 +613,7 @@ class _PeerThread:
         if self._close_deadline is None:
             self._close_deadline = now + _TRANSFER_TIMEOUT
             if len(engine.raft.configuration.peers) > 1:
-                engine.transfer.begin(None, now, f"{engine.raft.id} is being closed", force=True)
+                engine.transfer.begin(None, now, f"{engine.raft.id} is shutting down", force=True)
         return not engine.transfer.in_progress or now >= self._close_deadline
 
     def _stop_compaction(self) -> None:

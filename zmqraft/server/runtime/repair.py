@@ -69,11 +69,11 @@ def open_repaired(
             return open_log(settings)
         except CorruptionError as error:
             with wrap_os_errors(f"repair {error.path}"):
-                damage = find_corrupt_entries(error)
-                if damage is None or not others:
+                corrupt = find_corrupt_entries(error)
+                if corrupt is None or not others:
                     raise
                 logger.error("%s: %s", settings.id, error)
-                _Repair(settings, state, others, damage, error).run(stopped)
+                _Repair(settings, state, others, corrupt, error).run(stopped)
 
 
 @dataclass
@@ -83,14 +83,14 @@ class _Repair:
     _settings: Settings
     _state: PersistenceBase
     _urls: Mapping[str, str]
-    _damage: CorruptEntries
+    _corrupt: CorruptEntries
     _error: CorruptionError
     # Set if the leader sends a snapshot instead of the entries.
     _writer: SnapshotWriter | None = None
 
     def run(self, stopped: Callable[[], bool]) -> None:
         """Fetch and rewrite the entries. Raises ClosedError as soon as ``stopped`` returns True."""
-        settings, self._next_index = self._settings, self._damage.first
+        settings, self._next_index = self._settings, self._corrupt.first
         frame_size_max = max(ClientOptions.frame_size_max, settings.max_log_entry_data_size + ENTRY_HEADER_SIZE)
         log_at = 0.0
         with (
@@ -111,7 +111,7 @@ class _Repair:
                         "restored",
                         settings.id,
                         self._next_index,
-                        self._damage.last,
+                        self._corrupt.last,
                     )
                 if stopped():
                     client.close()
@@ -139,10 +139,10 @@ class _Repair:
 
     def _fetch(self, client: InternalClient) -> bool:
         """Fetch the entries that the leader has applied. Return whether the repair is complete."""
-        peer_id, damage = self._settings.id, self._damage
+        peer_id, corrupt = self._settings.id, self._corrupt
         # Fetch the configuration first, because a snapshot must not replace the log without one.
         configuration = client.request(Protocols.REQUEST_CONFIGURATION, True)[4:]
-        count = damage.last - self._next_index + 1
+        count = corrupt.last - self._next_index + 1
         with client.request_entries(self._next_index - 1, count=count) as entries:
             for item in entries.batches():
                 if isinstance(item, SnapshotChunk):
@@ -153,14 +153,14 @@ class _Repair:
                         self._writer.finish().close()
                         logger.warning("%s: replaced the entries with the snapshot up to %d", peer_id, item.index)
                         return True
-                elif not repair_entries(damage.path, item):
+                elif not repair_entries(corrupt.path, item):
                     # The corrupt entries were never committed, and have been truncated.
                     return True
                 else:
                     self._next_index = item.last_index + 1
-        if self._next_index <= damage.last:
+        if self._next_index <= corrupt.last:
             return False
-        logger.warning("%s: restored entries %d to %d of %s", peer_id, damage.first, damage.last, damage.path)
+        logger.warning("%s: restored entries %d to %d of %s", peer_id, corrupt.first, corrupt.last, corrupt.path)
         return True
 
     def _begin_snapshot(

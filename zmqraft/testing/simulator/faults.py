@@ -365,23 +365,23 @@ class Faults:
 
     def _repair(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
         """Repair the log like `open_repaired`, from another peer's committed entries or snapshot."""
-        damage = find_corrupt_entries(failure, fs=peer.disk)
-        if damage is None:
+        corrupt = find_corrupt_entries(failure, fs=peer.disk)
+        if corrupt is None:
             raise Violation("startup failure", f"{peer.id} cannot be repaired: {failure}") from failure
-        others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, damage.last)]
+        others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, corrupt.last)]
         if others:
             # After a disk error, the next start retries the repair.
             with contextlib.suppress(StorageError, OSError):
-                self._repair_from(others[0], peer, damage)
+                self._repair_from(others[0], peer, corrupt)
         # The next start also retries if the bit corrupted two entries, or if no peer has the data yet.
         self._start_later(peer.id, 0.1)
 
-    def _repair_from(self, other: SimulatedPeer, peer: SimulatedPeer, damage: CorruptEntries) -> None:
-        if other.log.first_index <= damage.first:
+    def _repair_from(self, other: SimulatedPeer, peer: SimulatedPeer, corrupt: CorruptEntries) -> None:
+        if other.log.first_index <= corrupt.first:
             is_repaired = False
             try:
                 is_repaired = repair_entries(
-                    damage.path, other.log.read(damage.first, damage.last, 1 << 20), fs=peer.disk
+                    corrupt.path, other.log.read(corrupt.first, corrupt.last, 1 << 20), fs=peer.disk
                 )
             finally:
                 if not is_repaired:

@@ -78,7 +78,7 @@ def change_to(current: ClusterConfiguration, value: object) -> ClusterConfigurat
         replaced += split_key(urls.get(peer_id, ""))[1] not in ("", key)
     if replaced > 1:
         # A member that misses the change might be left with no peer that it can authenticate.
-        raise ChangeRefusedError("Error", "only one member at a time can get another key")
+        raise ChangeRefusedError("Error", "only one member can change its key at a time")
     if urls == dict(peers):
         raise ChangeRefusedError("Error", "no change in cluster membership")
     return current.joint_with(tuple(peers))
@@ -98,7 +98,7 @@ def consumer_change(current: ClusterConfiguration, name: str, index: int | None)
         raise ChangeRefusedError("Error", f"the name of a consumer must have 1 to {_NAME_SIZE_MAX} characters")
     changed = current.with_consumer(name, index)
     if len(changed.consumers) > _CONSUMERS_MAX:
-        raise ChangeRefusedError("Error", f"there are {_CONSUMERS_MAX} consumers already; remove those that are gone")
+        raise ChangeRefusedError("Error", f"the limit of {_CONSUMERS_MAX} consumers is reached; remove unused ones")
     return changed
 
 
@@ -167,7 +167,7 @@ class ConfigUpdates:
 
     def _require_zmqraft_members(self, feature: str) -> None:
         if ids := self._zmq_raft_members():
-            raise ChangeRefusedError("Error", f"{' and '.join(ids)} may run zmq-raft, which does not know {feature}")
+            raise ChangeRefusedError("Error", f"{' and '.join(ids)} may run zmq-raft, which does not support {feature}")
 
     def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a ConsumerUpdate. Raises `RemoteProtocolError` if malformed."""

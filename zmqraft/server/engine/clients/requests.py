@@ -265,7 +265,7 @@ class ClientRequests:
         if not self._is_overloaded or identity == LOCAL_IDENTITY:
             return None
         quota = count_max // _QUOTA_DIVISOR, UNCOMMITTED_SIZE_MAX // _QUOTA_DIVISOR
-        return None if self._quotas.has_capacity(identity, *quota) else "too many uncommitted updates of a client"
+        return None if self._quotas.has_capacity(identity, *quota) else "too many uncommitted updates per client"
 
     @property
     def _is_overloaded(self) -> bool:
@@ -465,7 +465,7 @@ class ClientRequests:
         elif len(self._reads) >= _READS_MAX:
             self._dropped["too many reads"] += 1
         elif is_overloaded and not self._read_quotas.has_capacity(identity, _READS_MAX // _QUOTA_DIVISOR):
-            self._dropped["too many reads of a client"] += 1
+            self._dropped["too many reads per client"] += 1
         else:
             number = raft.begin_read()
             if is_overloaded:
