@@ -39,8 +39,8 @@ def log(directory: Path, entries: int, size: int) -> None:
         for batch in _batches(entries, size):
             file_log.append(batch)
             file_log.sync()
-            if file_log.needs_preparation:
-                file_log.prepare()
+            if file_log.needs_preallocation:
+                file_log.preallocate()
         print(f"append in batches of {_BATCH_COUNT}: {entries / (time.perf_counter() - started):,.0f} entries/s")
     open_times = []
     for _ in range(_OPEN_COUNT):

@@ -270,7 +270,10 @@ RAFT = (
         "conflicting entries stay in the log after a snapshot",
         "23",
         changed(
-            Raft, "snapshot_installed", "if self.log.term_at(index) == term:", "if self.log.term_at(index) is not None:"
+            Raft,
+            "on_snapshot_installed",
+            "if self.log.term_at(index) == term:",
+            "if self.log.term_at(index) is not None:",
         ),
         (f"{_INSTALL}::test_snapshot_replaces_conflicting_log", {"term": 1}),
     ),
@@ -289,7 +292,7 @@ RAFT = (
     RareMutant(
         "a stale configuration is trusted after a snapshot without one",
         "W6",
-        changed(Raft, "snapshot_installed", "configuration is not None", "True"),
+        changed(Raft, "on_snapshot_installed", "configuration is not None", "True"),
         f"{_INSTALL}::test_campaigns_only_with_confirmed_configuration",
     ),
     # --- membership ---

@@ -91,7 +91,7 @@ SERVER = (
         "updates are appended in a later term than they arrived in",
         "14",
         both(
-            changed(ClientRequests, "leadership_lost", "self.intake.close()\n", "pass\n"),
+            changed(ClientRequests, "on_leadership_lost", "self.intake.close()\n", "pass\n"),
             changed(
                 Engine,
                 "_begin_full_iteration",
@@ -164,7 +164,7 @@ SERVER = (
     UnsimulatedMutant(
         "a malformed message stops the peer",
         "W24",
-        changed(Engine, "receive_other", 'self._drop("malformed message", error)', "raise"),
+        changed(Engine, "receive_request", 'self._drop("malformed message", error)', "raise"),
         (
             "integration/server/test_hostile_messages.py::test_engine_survives_hostile_requests",
             {"seed": 0, "role": "follower"},
@@ -253,7 +253,7 @@ SERVER = (
         "25, W6",
         both(
             changed(Engine, "_install", "if context.peers is not None:", "if False:"),
-            changed(Raft, "snapshot_installed", "configuration is not None", "True"),
+            changed(Raft, "on_snapshot_installed", "configuration is not None", "True"),
         ),
         f"{_INSTALL}::test_snapshot_carries_configuration",
     ),

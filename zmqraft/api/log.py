@@ -328,7 +328,7 @@ class LogBase(ABC):
         ``requests_expired_until`` of the snapshot's context remain. The snapshot's index must therefore be above the
         commit index.
 
-        It is safe to call this while `prepare` or a function from `begin_compaction` or `begin_prune` is running.
+        It is safe to call this while `preallocate` or a function from `begin_compaction` or `begin_prune` is running.
 
         Args:
             snapshot: The result of the latest `SnapshotReceiver.finish`.
@@ -353,11 +353,11 @@ class LogBase(ABC):
         return None
 
     @property
-    def needs_preparation(self) -> bool:
-        """Whether `prepare` has pending work."""
+    def needs_preallocation(self) -> bool:
+        """Whether `preallocate` has pending work."""
         return False
 
-    def prepare(self) -> None:
+    def preallocate(self) -> None:
         """Do work in advance that would otherwise delay an append, such as preallocating the next file.
 
         May be called from another thread, concurrently with the other methods.

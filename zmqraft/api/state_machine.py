@@ -42,7 +42,7 @@ class StateMachineBase(ABC):
 
     The other methods are optional. Implement `snapshot` and `restore` to enable log compaction.
 
-    The peer calls one method at a time. `start`, `on_message`, `role_changed`, `tick` and `close` run in the peer's
+    The peer calls one method at a time. `start`, `on_message`, `on_role_change`, `tick` and `close` run in the peer's
     thread, so they must return quickly. `apply_entries` and `snapshot` run in a separate thread, unless ``inline`` is
     set. The initial `restore` runs in the thread that creates the peer.
 
@@ -148,7 +148,7 @@ class StateMachineBase(ABC):
         """
         return {}
 
-    def role_changed(self, role: str, term: int) -> None:
+    def on_role_change(self, role: str, term: int) -> None:
         """Handle a change of the peer's role or term.
 
         Args:

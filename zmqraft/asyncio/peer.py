@@ -88,7 +88,7 @@ class StateMachineBase(ABC):
             frames: The payload.
         """
 
-    async def role_changed(self, role: str, term: int) -> None:
+    async def on_role_change(self, role: str, term: int) -> None:
         """Handle a change of the peer's role.
 
         Args:
@@ -134,8 +134,8 @@ class _LoopAdapter(zmqraft.api.StateMachineBase):
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         self._loop.call_soon_threadsafe(self._spawn, self._machine.on_message, self._peer, route, message_type, frames)
 
-    def role_changed(self, role: str, term: int) -> None:
-        self._loop.call_soon_threadsafe(self._spawn, self._machine.role_changed, role, term)
+    def on_role_change(self, role: str, term: int) -> None:
+        self._loop.call_soon_threadsafe(self._spawn, self._machine.on_role_change, role, term)
 
     def _spawn(self, method: Callable[..., Any], *arguments: Any) -> None:
         task = self._loop.create_task(method(*arguments))

@@ -56,7 +56,7 @@ class Progress:
         #: When to stop replicating to a removed peer; infinity for a member.
         self.leaves_at = math.inf
 
-    def sent(self, prev_index: int, last_index: int, commit_index: int, read: int) -> None:
+    def record_sent(self, prev_index: int, last_index: int, commit_index: int, read: int) -> None:
         """Record a request with the entries up to ``last_index``, sent after read number ``read`` arrived."""
         self.pending.append((prev_index, last_index, commit_index, read))
         self.next = last_index + 1
@@ -101,7 +101,7 @@ class Progress:
             self.notice_at = now + delay
         return now >= self.notice_at
 
-    def installed(self, index: int) -> bool:
+    def record_snapshot(self, index: int) -> bool:
         """Record that the follower has installed the snapshot at ``index``. Return whether the match index advanced."""
         has_advanced = index > self.match
         self.match = max(self.match, index)
@@ -110,7 +110,7 @@ class Progress:
         self.has_lost_data = False
         return has_advanced
 
-    def lost(self) -> None:
+    def abandon_pending(self) -> None:
         """Abandon the requests in flight, which may or may not have arrived, and probe where the first one began."""
         self.next = max(self.match, self.pending[0][0] if self.pending else 0) + 1
         self.pending.clear()
@@ -127,7 +127,7 @@ class Progress:
         term, whose first entries may be equal in both logs.
         """
         prev_index, _, _, read = self._pop_pending(count)
-        self.lost()
+        self.abandon_pending()
         hint = prev_index if conflict_index is None else min(conflict_index, prev_index)
         self.next = max(hint, self.match + 1)
         if prev_index <= self.match:

@@ -70,9 +70,9 @@ logger = logging.getLogger(__name__)
 #: Upper bound, in maximum election timeouts, on how long a leader keeps replicating to a removed peer.
 _LEAVING_TIMEOUTS = 10
 
-#: Lifetime of `Raft.disk_allowance` in seconds, and its upper bound in maximum election timeouts.
-_ALLOWANCE_TTL = 30.0
-_ALLOWANCE_TIMEOUTS = 10
+#: Lifetime of `Raft.timeout_extension` in seconds, and its upper bound in maximum election timeouts.
+_EXTENSION_TTL = 30.0
+_EXTENSION_TIMEOUTS = 10
 
 #: Heartbeats are aligned to a grid with this many points per interval, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
@@ -158,7 +158,7 @@ class Raft:
         self.reason = self._unknown_reason
         # The term and reason of each member's last vote request.
         self._vote_requests: dict[str, tuple[int, str]] = {}
-        #: False after installing a snapshot without a configuration; see `snapshot_installed`. Such a peer does not
+        #: False after installing a snapshot without a configuration; see `on_snapshot_installed`. Such a peer does not
         #: campaign.
         self.is_configuration_known = is_configuration_known
         #: False while this peer may have lost votes and acknowledged entries; see `admit`. Until then, the host must
@@ -186,8 +186,8 @@ class Raft:
         # The leader's quorum is known to be active until this time, so CheckQuorum need not run earlier.
         self._quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
-        self.disk_allowance = 0.0
-        self._allowance_expires_at = math.inf
+        self.timeout_extension = 0.0
+        self._extension_expires_at = math.inf
         #: Whether the last write was so slow that another blocking one could trigger an election.
         self.has_slow_disk = False
         # When `note_stall` last extended the timeouts.
@@ -295,7 +295,7 @@ class Raft:
             self._timeout += self._vote_latency * self._random.uniform(1, 4)
 
     def _restart_election_timer(self, now: float) -> None:
-        self._election_at = now + self._timeout + self.disk_allowance
+        self._election_at = now + self._timeout + self.timeout_extension
 
     def _in_leader_lease(self, now: float) -> bool:
         """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
@@ -304,7 +304,7 @@ class Raft:
         lease only prevents disruptive elections: reads never rely on it.
         """
         if self.is_leader:
-            return self._quorum_contact_at(now) >= now - self._timing.election_min - self.disk_allowance
+            return self._quorum_contact_at(now) >= now - self._timing.election_min - self.timeout_extension
         return self.leader_id is not None and now - self.leader_contact_at < self._timing.election_min
 
     # --- roles ------------------------------------------------------------------------------------------------------
@@ -425,8 +425,8 @@ class Raft:
 
     def tick(self, now: float) -> None:
         """Handle expired timers: start an election, or step down if the leader has lost its quorum (CheckQuorum)."""
-        if now >= self._allowance_expires_at:
-            self.disk_allowance, self._allowance_expires_at = 0.0, math.inf
+        if now >= self._extension_expires_at:
+            self.timeout_extension, self._extension_expires_at = 0.0, math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._renew_quorum(now):
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
@@ -437,7 +437,7 @@ class Raft:
         elif self.role is not Role.LEARNER and now >= self._election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
                 # The election timed out without a rejection, so the voters may still be persisting their votes.
-                self._extend_timeouts(2 * self.disk_allowance or self._timing.election_max, now)
+                self._extend_timeouts(2 * self.timeout_extension or self._timing.election_max, now)
             self._draw_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
@@ -454,8 +454,8 @@ class Raft:
         """When `tick` is next due, not counting the expiry of removed peers."""
         if self.is_leader:
             # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
-            return min(self._quorum_until - 2 * self._timing.heartbeat, self._allowance_expires_at)
-        return min(math.inf if self.role is Role.LEARNER else self._election_at, self._allowance_expires_at)
+            return min(self._quorum_until - 2 * self._timing.heartbeat, self._extension_expires_at)
+        return min(math.inf if self.role is Role.LEARNER else self._election_at, self._extension_expires_at)
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
@@ -488,9 +488,11 @@ class Raft:
                 self._restart_election_timer(now)
 
     def _extend_timeouts(self, seconds: float, now: float) -> None:
-        if seconds >= self.disk_allowance / 2:
-            self._allowance_expires_at = now + _ALLOWANCE_TTL
-        self.disk_allowance = min(max(seconds, self.disk_allowance), _ALLOWANCE_TIMEOUTS * self._timing.election_max)
+        if seconds >= self.timeout_extension / 2:
+            self._extension_expires_at = now + _EXTENSION_TTL
+        self.timeout_extension = min(
+            max(seconds, self.timeout_extension), _EXTENSION_TIMEOUTS * self._timing.election_max
+        )
 
     def last_contact(self, now: float) -> float:
         """Return the time of the last contact with a quorum (on a leader) or with a leader; -inf if there was none."""
@@ -508,7 +510,7 @@ class Raft:
         is recomputed lazily.
         """
         heard_at = max(self._quorum_contact_at(now), self._stalled_at)
-        self._quorum_until = heard_at + self._timing.election_max + self.disk_allowance
+        self._quorum_until = heard_at + self._timing.election_max + self.timeout_extension
         return self._quorum_until
 
     def next_deadline(self, now: float) -> float:
@@ -668,7 +670,7 @@ class Raft:
         """Handle a chunk of the snapshot at ``index`` (figure 13, InstallSnapshot).
 
         If the result is `SnapshotReply.NEEDED`, the host collects the chunks, installs the complete snapshot durably,
-        and calls `snapshot_installed`.
+        and calls `on_snapshot_installed`.
 
         Returns:
             The verdict, or None if the sender is not accepted as a leader and gets no reply.
@@ -683,7 +685,9 @@ class Raft:
         self._follow(term, leader_id, now)
         return SnapshotReply.NOT_NEEDED if index <= self.commit_index else SnapshotReply.NEEDED
 
-    def snapshot_installed(self, index: int, term: int, configuration: tuple[int, ClusterConfiguration] | None) -> None:
+    def on_snapshot_installed(
+        self, index: int, term: int, configuration: tuple[int, ClusterConfiguration] | None
+    ) -> None:
         """Replace the log up to ``index`` with a leader's snapshot that the host has installed (§7).
 
         If the log contains the snapshot's last entry, the entries after it are retained. Otherwise the whole log is
@@ -731,7 +735,7 @@ class Raft:
         if self.role is Role.LEARNER and term > self.current_term:
             self.become_follower(term, now, self._unknown_reason)
 
-    def configuration_confirmed(self, leader_id: str, peer_urls: dict[str, str]) -> None:
+    def confirm_configuration(self, leader_id: str, peer_urls: dict[str, str]) -> None:
         """Compare the configuration with the members reported by the leader.
 
         If they are equal and no change is in progress, a peer whose configuration was unknown may campaign again.
@@ -938,18 +942,18 @@ class Raft:
 
         For a message without entries, ``last_index`` is its ``prev_index``.
         """
-        self.progress[peer_id].sent(message.prev_index, last_index, message.commit_index, self._newest_read)
+        self.progress[peer_id].record_sent(message.prev_index, last_index, message.commit_index, self._newest_read)
         self._is_read_sent = True
 
     def appends_lost(self, peer_id: str) -> None:
         """Abandon the requests in flight to a peer, so that their entries are retransmitted."""
         if (progress := self.progress.get(peer_id)) is not None:
-            progress.lost()
+            progress.abandon_pending()
 
     def probe_at_end(self, peer_id: str) -> None:
         """Abandon the requests in flight to a peer that is catching up by itself, and probe at the end of the log."""
         if (progress := self.progress.get(peer_id)) is not None:
-            progress.lost()
+            progress.abandon_pending()
             progress.next = self.log.last_index + 1
 
     def step_heartbeat_reply(self, peer_id: str, term: int, now: float) -> None:
@@ -974,7 +978,7 @@ class Raft:
             return True
         if reply.term < self.current_term:
             # The request carried the current term and terms never decrease, so this responds to some other request.
-            progress.lost()
+            progress.abandon_pending()
             return True
         if now - progress.last_contact > self._timing.election_min:
             silence = now - self._quorum_contact_at(now)
@@ -1006,7 +1010,7 @@ class Raft:
         if not self.is_leader or progress is None or term < self.current_term:
             return
         progress.heartbeat_at = self._next_heartbeat(now)
-        if index is not None and progress.installed(index):
+        if index is not None and progress.record_snapshot(index):
             self._maybe_commit()
 
     def _mark_data_lost(self, peer_id: str, progress: Progress) -> None:

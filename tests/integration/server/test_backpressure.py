@@ -125,7 +125,7 @@ def test_largest_entry_fits_total_limit(tmp_path: Path) -> None:
     (settings,) = cluster_settings(tmp_path, 1, max_log_entry_data_size=size_max)
     with contextlib.closing(build_peer(settings)) as peer:
         unread = peer.engine.unread
-        unread.count(b"client", size_max)
+        unread.add_pending(b"client", size_max)
         assert not unread.is_full
         assert not unread.has_capacity(b"client")
 
@@ -137,7 +137,7 @@ def test_connection_flood_does_not_speed_up_eviction_of_slow_readers(
     monkeypatch.setattr(connection_limits, "limit_connections", lambda: True)
     monkeypatch.setattr(connection_limits, "disconnect_stalled", lambda: evictions.append(now))
     with contextlib.closing(build_peer(cluster_settings(tmp_path, 1)[0])) as peer:
-        peer.engine.unread.count(b"client", backpressure.TOTAL_SIZE_MAX)
+        peer.engine.unread.add_pending(b"client", backpressure.TOTAL_SIZE_MAX)
         for now in range(1000, 2000, 5):
             peer._host._sockets.enforce_limits(now / 1000)
     assert evictions == [1000, 1200, 1400, 1600, 1800]

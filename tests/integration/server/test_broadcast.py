@@ -32,7 +32,7 @@ def publisher(secret: bytes) -> Iterator[BroadcastStateMachine]:
     (port,) = free_ports(1)
     machine = BroadcastStateMachine(f"tcp://127.0.0.1:{port}", heartbeat_interval_ms=500)
     machine.start(cast(Any, SimpleNamespace(secret=secret)))
-    machine.role_changed("leader", 1)
+    machine.on_role_change("leader", 1)
     yield machine
     machine.close()
 
@@ -59,7 +59,7 @@ class Subscribers:
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not self.sockets[topic].poll(10):
             assert time.monotonic() < deadline
-            self._machine.role_changed("leader", 1)
+            self._machine.on_role_change("leader", 1)
         return self.sockets[topic].recv_multipart()
 
 

@@ -294,7 +294,7 @@ class Log(zmqraft.asyncio.StateMachineBase):
     ) -> None:
         peer.send(route, [b"%d" % len(self.data)])
 
-    async def role_changed(self, role: str, term: int) -> None:
+    async def on_role_change(self, role: str, term: int) -> None:
         self.roles.append(role)
 
 

@@ -58,7 +58,7 @@ class Recorder(StateMachineBase):
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         self.peer.send(route, [message_type, *frames, b"%d" % len(self.data)])
 
-    def role_changed(self, role: str, term: int) -> None:
+    def on_role_change(self, role: str, term: int) -> None:
         self.roles.append((role, term))
 
     def close(self) -> None:
@@ -492,10 +492,10 @@ def test_preallocates_next_index_file(settings: Settings) -> None:
 def test_preallocation_failure_stops_peer(settings: Settings) -> None:
     class FullDiskLog(MemoryLog):
         @property
-        def needs_preparation(self) -> bool:
+        def needs_preallocation(self) -> bool:
             return self.failure is None and self.last_index > 2
 
-        def prepare(self) -> None:
+        def preallocate(self) -> None:
             self.fail(OSError(errno.ENOSPC, "No space left on device"))
             raise StorageFailedError("no space")
 

@@ -155,7 +155,7 @@ def test_quorum_check_coincides_with_heartbeats() -> None:
     cluster.run(1.0)
     now = cluster.now
     for progress in raft.progress.values():
-        progress.lost()
+        progress.abandon_pending()
     for _ in range(100):
         now = raft.next_deadline(now)
         assert any(progress.heartbeat_at <= now for progress in raft.progress.values())

@@ -177,13 +177,13 @@ def test_unread_replies_pause_stream(
     monkeypatch.setattr(entry_streams, "ITERATION_SIZE_MAX", 2 * TOTAL_SIZE_MAX)
     server = Server([10] * 7)
     for identity, size in unread.items():
-        server.unread.count(identity, size)
+        server.unread.add_pending(identity, size)
     assert server.request(0) == ([(LAST, 7, 7)] if has_capacity else [])
     if has_capacity:
         return
     assert server.streams.next_deadline() == 0.01
     assert list(server.streams.resume(0.01)) == []
-    server.unread.taken()
+    server.unread.clear_pending()
     assert list(server.streams.resume(0.01)) == []
     ((_, batch),) = server.streams.resume(0.02)
     assert batch is not None
@@ -200,7 +200,7 @@ def test_spreads_replies_over_iterations() -> None:
     while len(server.streams):
         assert server.streams.next_deadline() == server.now
         assert list(server.streams.resume(server.now)) == []
-        server.unread.taken()
+        server.unread.clear_pending()
         counts.append(len(list(server.streams.resume(server.now))))
     assert counts == [ITERATION_SIZE_MAX // size] * 6
 
@@ -215,7 +215,7 @@ def test_active_streams_do_not_starve_paused_ones() -> None:
     for _ in range(9):
         replies = [reply for route in ready for reply in server.streams.request(route, read[route], None, None, 10, 0)]
         replies += server.streams.resume(0)
-        server.unread.taken()
+        server.unread.clear_pending()
         ready = [(frames[0], frames[1]) for frames, _ in replies]
         assert len(ready) == ITERATION_SIZE_MAX // size
         for route in ready:
@@ -290,7 +290,7 @@ def test_limits_streams_per_connection() -> None:
             server.streams.expire(server.now)
         else:
             list(server.streams.refuse_all(None))
-        server.unread.taken()
+        server.unread.clear_pending()
         assert len(list(server.raw(0, None, None, routes[100]))) == 5
         list(server.raw(0, 0, None, routes[100]))
     # Stopping an unknown stream changes nothing.

@@ -124,7 +124,7 @@ class TestPipelining:
         assert len(progress.pending) == 2
         running = cluster.peers[leader].running
         dropped = running.dropped["late reply"]
-        running._outbound.peers[other].lost(cluster.now)
+        running._outbound.peers[other].mark_lost(cluster.now)
         cluster.request(leader, b"\1", [b"^", SECRET])
         cluster.run(0.015)
         # The leader now sends one entry at a time, starting after the acknowledged ones.

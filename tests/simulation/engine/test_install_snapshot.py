@@ -313,10 +313,10 @@ def test_joint_configuration_stays_unconfirmed() -> None:
     raft.configurations.append([(raft.log.last_index, joint)])
     raft.is_configuration_known = False
     assert raft.configuration.urls == urls
-    raft.configuration_confirmed(leader.id, urls)
+    raft.confirm_configuration(leader.id, urls)
     assert not raft.is_configuration_known
     raft.configurations.append([(raft.log.last_index + 1, joint.final)])
-    raft.configuration_confirmed(leader.id, urls)
+    raft.confirm_configuration(leader.id, urls)
     assert raft.is_configuration_known
 
 
@@ -484,7 +484,7 @@ class TestOutgoing:
     def test_resumes_at_acknowledged_offset_after_loss(self) -> None:
         outgoing = self.transfer(3)
         outgoing.acknowledge(1, None)
-        outgoing.lost()
+        outgoing.rewind()
         assert self.next_offset(outgoing) == 4
 
     def test_excess_acknowledgement_violates_invariant(self) -> None:
@@ -501,7 +501,7 @@ class TestOutgoing:
     def test_skips_chunks_that_arrived_despite_timeout(self) -> None:
         """Only the replies were lost, so the peer has more than the leader has in flight."""
         outgoing = self.transfer(3)
-        outgoing.lost()
+        outgoing.rewind()
         assert self.next_offset(outgoing) == 0
         assert not outgoing.acknowledge(1, 12)
         assert not outgoing.is_in_flight

@@ -8,7 +8,7 @@ from zmqraft.core.progress import Progress
 def acknowledged(index: int) -> Progress:
     """Return the progress of a follower that has acknowledged everything up to an index."""
     progress = Progress("tcp://2", index, 0.0)
-    progress.sent(index - 1, index, 0, 0)
+    progress.record_sent(index - 1, index, 0, 0)
     assert progress.maybe_update(1)
     return progress
 
@@ -19,20 +19,20 @@ def test_conflict_below_match_index_is_not_data_loss() -> None:
     Found by seed 3603.
     """
     progress = acknowledged(7)
-    progress.sent(7, 20, 0, 0)
-    progress.sent(20, 21, 0, 0)
+    progress.record_sent(7, 20, 0, 0)
+    progress.record_sent(20, 21, 0, 0)
     # The first append was lost. The follower's log ends with entry 8, whose older term begins at entry 7.
     assert progress.maybe_decrease(9, 2)
     assert progress.next == 9
-    progress.sent(8, 9, 0, 0)
+    progress.record_sent(8, 9, 0, 0)
     assert progress.maybe_decrease(7, 1)
     assert progress.next == 8
-    progress.sent(7, 8, 0, 0)
+    progress.record_sent(7, 8, 0, 0)
     assert progress.maybe_update(1)
 
 
 def test_rejecting_acknowledged_entries_is_data_loss() -> None:
     progress = acknowledged(7)
-    progress.sent(7, 20, 0, 0)
+    progress.record_sent(7, 20, 0, 0)
     assert not progress.maybe_decrease(1, 1)
     assert progress.next == 8

@@ -658,7 +658,7 @@ def test_leader_sends_snapshot_for_compacted_entries() -> None:
     leader.log.compact(3)
     exchange(leader, follower)
     assert leader.message_to("2", 0.0) == SendSnapshot(2)
-    follower.snapshot_installed(3, 1, (0, members("123")))
+    follower.on_snapshot_installed(3, 1, (0, members("123")))
     leader.step_snapshot_reply("2", 2, 3, 0.0)
     replicate(leader, follower)
     assert (follower.log.snapshot_index, follower.log.last_index, follower.commit_index) == (3, 4, 4)
@@ -668,7 +668,7 @@ def test_leader_sends_snapshot_for_compacted_entries() -> None:
 def test_snapshot_retains_only_matching_suffix(snapshot_term: int, last_index: int) -> None:
     raft = make_raft(1, 1, 1)
     assert raft.step_install_snapshot("2", 2, 2, 0.0) is SnapshotReply.NEEDED
-    raft.snapshot_installed(2, snapshot_term, (0, members("123")))
+    raft.on_snapshot_installed(2, snapshot_term, (0, members("123")))
     assert (raft.log.snapshot_index, raft.log.last_index, raft.commit_index) == (2, last_index, 2)
 
 
@@ -680,20 +680,20 @@ def test_ignores_snapshot_of_committed_entries() -> None:
 
 def test_snapshot_restores_configuration() -> None:
     raft = make_raft()
-    raft.snapshot_installed(5, 1, (4, members("145")))
+    raft.on_snapshot_installed(5, 1, (4, members("145")))
     assert raft.configuration == members("145")
 
 
 def test_votes_and_appends_use_snapshot_position() -> None:
     raft = make_raft(term=2)
-    raft.snapshot_installed(5, 2, (0, members("123")))
+    raft.on_snapshot_installed(5, 2, (0, members("123")))
     assert raft.step_request_vote(RequestVote("2", 3, 4, 2), 0.0) == VoteReply(3, False)
     assert raft.step_append_entries(append(3, 5, 2, 3), 0.0) == AppendReply(3, True)
 
 
 def test_accepts_append_overlapping_snapshot() -> None:
     raft = make_raft(term=1)
-    raft.snapshot_installed(5, 1, (0, members("123")))
+    raft.on_snapshot_installed(5, 1, (0, members("123")))
     assert raft.step_append_entries(append(1, 2, 1, 1), 0.0) == AppendReply(1, True)
     assert raft.step_append_entries(append(1, 2, 1, 1, 1, 1, 1), 0.0) == AppendReply(1, True)
     assert raft.take_log_effects() == [AppendToLog(Terms(6, (1,)))]

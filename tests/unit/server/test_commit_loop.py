@@ -525,7 +525,7 @@ def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPat
         offered, admitted = (cluster.peers["1"].running for cluster in clusters)
         offered.receive(frames, clusters[0].now, clusters[0].wall)
         admitted.open_intake(clusters[1].now, clusters[1].wall)
-        admitted.receive_other(frames, None, clusters[1].now)
+        admitted.receive_request(frames, None, clusters[1].now)
         if number % 50 == 0:
             for cluster in clusters:
                 cluster.peers["1"].wake()

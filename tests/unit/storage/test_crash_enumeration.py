@@ -145,20 +145,20 @@ def append_many(log: FileLog, oracle: LogOracle) -> None:
 def append_across_files(log: FileLog, oracle: LogOracle) -> None:
     oracle.append(log, 20, 2, 15)
     oracle.sync(log)
-    log.prepare()
+    log.preallocate()
     oracle.append(log, 3, 2, 100)
     oracle.sync(log)
 
 
 def roll_over_early(log: FileLog, oracle: LogOracle) -> None:
     """Large entries force an early rollover, before the index at which the spare file starts."""
-    log.prepare()
+    log.preallocate()
     oracle.append(log, 2, 2, 200)
     oracle.sync(log)
-    log.prepare()
+    log.preallocate()
     oracle.truncate_after(log, 5)
     oracle.append(log, 2, 3)
-    log.prepare()
+    log.preallocate()
     oracle.sync(log)
 
 

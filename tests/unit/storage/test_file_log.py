@@ -240,11 +240,11 @@ def test_close_releases_preallocated_space() -> None:
 def test_prepare_extends_allocation() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk, allocation_size=400, capacity=64)
-    assert not log.needs_preparation
+    assert not log.needs_preallocation
     log.append(batch(1, 2))
-    assert log.needs_preparation
-    log.prepare()
-    assert not log.needs_preparation
+    assert log.needs_preallocation
+    log.preallocate()
+    assert not log.needs_preallocation
     before = disk.calls().count(("allocate", NEW))
     for index in range(3, 16):
         log.append(batch(index, index))
@@ -258,10 +258,10 @@ def test_writer_releases_partial_background_allocation() -> None:
     log.append(batch(1, 2))
     disk.error = lambda: OSError(errno.ENOSPC, "no space")
     disk.fail_call = "allocate"
-    assert log.needs_preparation
-    log.prepare()
+    assert log.needs_preallocation
+    log.preallocate()
     assert disk.calls()[-1] == ("allocate", NEW)
-    assert not log.needs_preparation
+    assert not log.needs_preallocation
     log.append(batch(3, 3))
     assert [call for call, _ in disk.calls()[-4:]] == ["truncate", "pwrite", "pwrite", "pwrite"]
     log.append(batch(4, 40))
@@ -281,7 +281,7 @@ def test_files_grow_without_preallocation(code: int) -> None:
     log = open_log(disk)
     assert disk.calls()[-1] == ("truncate", NEW)
     log.append(batch(1, 5))
-    log.prepare()
+    log.preallocate()
     # This is the next file, to which nothing has been written yet.
     assert disk.calls()[-1] == ("truncate", "/data/log.next")
     log.append(batch(6, 20))
@@ -488,12 +488,12 @@ def test_rollover_uses_spare_file() -> None:
     probe = ProbeFileSystem(SimulatedDisk())
     log = open_log(probe)
     log.append(batch(1, 3))
-    assert not log.needs_preparation
+    assert not log.needs_preallocation
     log.append(batch(4, 4))
-    assert log.needs_preparation
-    log.prepare()
-    assert not log.needs_preparation
-    log.prepare()
+    assert log.needs_preallocation
+    log.preallocate()
+    assert not log.needs_preallocation
+    log.preallocate()
     assert probe.inner.kind(SPARE) == "file"
     assert ranges(log) == [(1, 4)]
     log.append(batch(5, 7))
@@ -530,7 +530,7 @@ def test_zero_filling_does_not_block_writer(name: str) -> None:
     disk = Disk(SimulatedDisk())
     log = open_log(disk, allocation_size=4 << 20)
     log.append(batch(1, 7))
-    log.prepare()
+    log.preallocate()
     waiting.join()
     assert len([event for event in disk.events if event[:2] == ("pwrite", SPARE) and not any(event[2])]) == 1
     log.close()
@@ -540,10 +540,10 @@ def test_truncation_replaces_spare_file() -> None:
     disk = SimulatedDisk()
     log = open_log(disk)
     log.append(batch(1, 14))
-    log.prepare()
+    log.preallocate()
     log.truncate_after(5)
-    assert log.needs_preparation
-    log.prepare()
+    assert log.needs_preallocation
+    log.preallocate()
     log.append(batch(6, 17, 2))
     log.sync()
     assert ranges(log) == [(1, 7), (8, 15), (16, 17)]
@@ -559,7 +559,7 @@ def test_spare_file_is_removed_on_close_and_recreated_after_crash() -> None:
     log = open_log(disk)
     log.append(batch(1, 6))
     log.sync()
-    log.prepare()
+    log.preallocate()
     disk.sync_directory("/data")
     crashed = disk.crash()
     log.close()
@@ -567,7 +567,7 @@ def test_spare_file_is_removed_on_close_and_recreated_after_crash() -> None:
     assert crashed.kind(SPARE) == "file"
     log = open_log(crashed)
     log.append(batch(7, 7))
-    log.prepare()
+    log.preallocate()
     log.append(batch(8, 12))
     assert read_all(log) == entries(1, 12)
     log.close()
@@ -579,12 +579,12 @@ def test_failed_preallocation_stops_log() -> None:
     log.append(batch(1, 6))
     probe.fail_at = len(probe.events)
     with pytest.raises(StorageFailedError, match="preallocate the file for entry 8"):
-        log.prepare()
-    assert not log.needs_preparation
+        log.preallocate()
+    assert not log.needs_preallocation
     with pytest.raises(StorageFailedError):
         log.append(batch(7, 7))
     log.close()
-    log.prepare()
+    log.preallocate()
 
 
 def test_concurrent_prepare(tmp_path: Path) -> None:
@@ -595,7 +595,7 @@ def test_concurrent_prepare(tmp_path: Path) -> None:
     def prepare() -> None:
         try:
             while not stop.is_set():
-                log.prepare()
+                log.preallocate()
         except BaseException as error:
             failures.append(error)
 

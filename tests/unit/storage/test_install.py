@@ -65,7 +65,7 @@ def test_closes_files_of_replaced_log() -> None:
     disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     fill(log, 60)
-    log.prepare()
+    log.preallocate()
     read_all(log)
     log.install(receive(log, 100))
     # The probe still uses the name under which the file was opened.

@@ -261,7 +261,7 @@ class Engine:
             "compactionWaitsFor": clients.compaction_waits_for,
             "diskShortage": self._disk.shortage,
             "unknownMembers": self.zmq_raft_members(),
-            "copies": self._identities.copies,
+            "copies": self._identities.duplicate_ids,
             "clusterId": self.cluster_id,
             "admission": None if self.raft.is_admitted else self.admission.status(now),
             "rejections": {
@@ -274,7 +274,7 @@ class Engine:
 
     def next_deadline(self, now: float) -> float:
         """Return when the next iteration is due if no message arrives first."""
-        if self.transfer.is_silent:
+        if self.transfer.notice_sent:
             return self.transfer.next_deadline(now)
         writer = self.writer
         deadline = min(
@@ -291,7 +291,7 @@ class Engine:
     # --- inputs -----------------------------------------------------------------------------------------------------
 
     def open_intake(self, now: float, wall_seconds: float) -> Intake:
-        """Return the intake for messages from the ROUTER socket. Pass those that it declines to `receive_other`."""
+        """Return the intake for messages from the ROUTER socket. Pass those that it declines to `receive_request`."""
         self._is_synced = False
         self._clock.update(now, wall_seconds)
         self._clients.open_intake()
@@ -299,7 +299,7 @@ class Engine:
 
     def receive(self, frames: Sequence[bytes], now: float, wall_seconds: float) -> bool:
         """Handle a message from the ROUTER socket, identity frame first. Return whether an iteration is needed."""
-        return self.open_intake(now, wall_seconds).offer(frames) or self.receive_other(*split_entries([*frames]), now)
+        return self.open_intake(now, wall_seconds).offer(frames) or self.receive_request(*split_entries([*frames]), now)
 
     @property
     def accepts_local_updates(self) -> bool:
@@ -319,11 +319,11 @@ class Engine:
             for request_id, data in updates:
                 message = [LOCAL_IDENTITY, request_id, constants.REQUEST_UPDATE, self.settings.secret, data]
                 if not intake.offer(message):
-                    self.receive_other(message, None, now)
+                    self.receive_request(message, None, now)
         elif self.accepts_local_updates:
             self._outbound.forward(updates)
 
-    def receive_other(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float) -> bool:
+    def receive_request(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float) -> bool:
         """Handle a message that the intake declined, as returned by `Intake.drain`. Drop it if it is malformed.
 
         Returns whether an iteration is needed. After an idle heartbeat, the host only has to send the reply.
@@ -418,7 +418,7 @@ class Engine:
         if not names and is_peer_connection(frames[0]):
             return
         sender = b"".join(names[:1])[:_SENDER_SIZE_MAX].decode(errors="replace")
-        if self.counters.wrong_secret(sender, now):
+        if self.counters.record_wrong_secret(sender, now):
             logger.warning(
                 "%s: ignoring %s, which has a wrong secret: peers and clients need the secret of their cluster",
                 self.settings.id,
@@ -496,11 +496,11 @@ class Engine:
             logger.info("%s: starting an election in term %d: %s", raft.id, term, raft.reason)
         if role is Role.LEARNER and old_role is not Role.LEARNER:
             logger.warning("%s: this peer was removed from the cluster: stop it, or add it again", raft.id)
-        self._outbound.role_changed(was_leader=old_role is Role.LEADER)
+        self._outbound.on_role_change(was_leader=old_role is Role.LEADER)
         if old_role is Role.LEADER:
-            self.transfer.leadership_lost()
-            self.counters.leadership_lost()
-            self._clients.leadership_lost()
+            self.transfer.on_leadership_lost()
+            self.counters.on_leadership_lost()
+            self._clients.on_leadership_lost()
 
     # --- first half of an iteration: timers and proposals -------------------------------------------------------------
 
@@ -557,7 +557,7 @@ class Engine:
 
     def _handle_low_disk(self, now: float) -> None:
         """Transfer leadership to a peer with free disk space, or reject updates if there is none."""
-        has_successor = self.transfer.leave_full_disk(self._disk.successors(now), now)
+        has_successor = self.transfer.transfer_on_low_disk(self._disk.successors(now), now)
         refusal = None if has_successor else self._disk.refusal(now)
         if (refusal is None) != (self._clients.refusal is None):
             logger.warning("%s: %s", self.settings.id, refusal or "accepting updates again")
@@ -590,7 +590,7 @@ class Engine:
         if proposals is not None:
             # If the commit is slow, a full iteration must notify the clients that their updates were accepted.
             fast_path.until = min(fast_path.until, now + self.limits.fast_path_s)
-            self.counters.proposed(proposals.last_index, len(proposals), now)
+            self.counters.record_proposal(proposals.last_index, len(proposals), now)
             self.raft.propose(proposals, (), now)
         if change is not None:
             self._append_change(change, now)
@@ -658,11 +658,11 @@ class Engine:
         if raft.is_admitted and raft.configuration is not self.writer.stored_configuration:
             self.writer.store_configuration()
         self._update_links(now)
-        self.transfer.release_clients(now)
+        self.transfer.release_held_requests(now)
         self._clients.tick(now)
         if (notice := self._disk.next_notice(now)) is not None:
             self._outbound.notify(actions, *notice)
-        if not self.transfer.is_silent:
+        if not self.transfer.notice_sent:
             self._outbound.send(actions, now, entries_only=False)
             self._outbound.send_queries(actions, now)
             actions += self._poller.poll(self._polled, now)
@@ -728,7 +728,7 @@ class Engine:
 
     @property
     def has_client_work(self) -> bool:
-        """Whether `applied` has left work for an iteration. Local updates leave none, as they need no reply."""
+        """Whether `on_apply` has left work for an iteration. Local updates leave none, as they need no reply."""
         return self.has_replies or self._clients.config_updates.deadline < math.inf
 
     def take_replies(self) -> ReplyQueue:
@@ -739,14 +739,14 @@ class Engine:
         """
         if not self._is_synced:
             raise InvariantError("replies were requested before the data that they acknowledge was synced")
-        self.unread.taken()
+        self.unread.clear_pending()
         replies = self._clients.replies
         if len(replies):
             self._clients.replies = ReplyQueue()
         return replies
 
     def take_heartbeat_replies(self) -> ReplyQueue:
-        """Return the replies to idle heartbeats, outside of an iteration; see `receive_other`."""
+        """Return the replies to idle heartbeats, outside of an iteration; see `receive_request`."""
         self._is_synced = self.raft.synced_index == self.raft.log.last_index
         return self.take_replies()
 
@@ -781,7 +781,7 @@ class Engine:
     def take_committed(self, size_max: int) -> EntryBatch | None:
         """Return about ``size_max`` bytes of the next committed, locally synced entries, or None.
 
-        Each entry is returned once. The host calls `applied` for them in the same order.
+        Each entry is returned once. The host calls `on_apply` for them in the same order.
         """
         last = min(self.raft.commit_index, self.raft.synced_index)
         if self.submitted_index >= last:
@@ -794,14 +794,14 @@ class Engine:
         """Return the snapshot that the state machine must restore, or None.
 
         The host restores it after the entries that `take_committed` has already returned, and before any later ones. It
-        then calls `applied` with the snapshot's index.
+        then calls `on_apply` with the snapshot's index.
         """
         snapshot, self._restore = self._restore, None
         return snapshot
 
-    def applied(self, index: int) -> None:
+    def on_apply(self, index: int) -> None:
         """Record that the state machine has applied every entry up to ``index``."""
-        self._clients.applied(index)
+        self._clients.on_apply(index)
 
     def compact(self, snapshot: SnapshotBase) -> None:
         """Discard the entries covered by a snapshot that `LogBase.begin_compaction` has put in place."""
@@ -825,9 +825,9 @@ class Engine:
         configuration = None
         if context.peers is not None:
             configuration = (context.peers_index, ClusterConfiguration.from_value(context.peers))
-        self.raft.snapshot_installed(snapshot.index, snapshot.term, configuration)
+        self.raft.on_snapshot_installed(snapshot.index, snapshot.term, configuration)
         logger.info("%s: installed the leader's snapshot up to entry %d", self.settings.id, snapshot.index)
         self._snapshot_members = _zmqraft_members(context)
-        self._clients.snapshot_installed()
+        self._clients.on_snapshot_installed()
         self.submitted_index = snapshot.index
         self._restore = snapshot

@@ -65,7 +65,7 @@ class LeadershipTransfer:
         #: The transfer in steps 1 to 3, if any.
         self.attempt: _Attempt | None = None
         #: Whether the notice has been sent, so that the leader must send nothing more.
-        self.is_silent = False
+        self.notice_sent = False
         # When the attempt ends, or after that, when the held requests are released at the latest.
         self._deadline = -math.inf
         # When a removed leader begins its transfer, even if the state machine has not applied the removal.
@@ -99,7 +99,7 @@ class LeadershipTransfer:
         self.attempt = _Attempt(raft.current_term, others if target_id is None else [target_id], reason, force)
         self._deadline = now + self._timeout
 
-    def leave_full_disk(self, peer_ids: Iterable[str], now: float) -> bool:
+    def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
         """Transfer to the most up-to-date of the given peers with free space. Return whether any is eligible."""
         raft, members = self._raft, dict(self._raft.configuration.peers)
         eligible = [
@@ -118,13 +118,13 @@ class LeadershipTransfer:
         if attempt is None:
             self._leave_cluster(now)
         elif now >= self._deadline or not raft.is_leader or raft.current_term != attempt.term:
-            if raft.current_term == attempt.term and (attempt.force or self.is_silent):
+            if raft.current_term == attempt.term and (attempt.force or self.notice_sent):
                 raft.step_down(now, attempt.reason)
-            self.attempt, self.is_silent = None, False
+            self.attempt, self.notice_sent = None, False
             self._deadline = now + self._timeout
-        elif not self.is_silent and (ready := [*filter(self._is_ready, attempt.targets)]):
+        elif not self.notice_sent and (ready := [*filter(self._is_ready, attempt.targets)]):
             self._announce(actions, peer_ids, max(ready), attempt.reason)
-            self.is_silent = True
+            self.notice_sent = True
             self._deadline = min(self._deadline, now + _STEP_DOWN_DELAY)
 
     def _leave_cluster(self, now: float) -> None:
@@ -158,19 +158,19 @@ class LeadershipTransfer:
         for peer_id in filter(self._outbound.is_zmqraft, peer_ids):
             self._outbound.notify(actions, peer_id, frames)
 
-    def release_clients(self, now: float) -> None:
+    def release_held_requests(self, now: float) -> None:
         """After an attempt, handle the held requests once a leader is known or the wait times out."""
         is_waiting = self._clients.is_holding and self.attempt is None
         if is_waiting and (self._raft.known_leader_id is not None or now >= self._deadline):
             self._clients.release(now)
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Cancel the pending transfer of a removed leader."""
         self._leave_at = math.inf
 
     def next_deadline(self, now: float) -> float:
         """Return when the next step is due if no message arrives first."""
-        if self.is_silent or self._clients.is_holding:
+        if self.notice_sent or self._clients.is_holding:
             return self._deadline
         if self.attempt is not None:
             # A new attempt has sent nothing yet, so no response would trigger the next iteration.

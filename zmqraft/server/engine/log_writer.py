@@ -29,7 +29,7 @@ class BackgroundSync:
 
     run: Callable[[], None]
     last_index: int
-    began: float
+    started_at: float
 
 
 class LogWriter:
@@ -40,7 +40,7 @@ class LogWriter:
         log: The log.
         persistence: The state file.
         limits: Source of the batch size at which syncs move to the background.
-        timeout: How long a background sync may take before the leader steps down, excluding `Raft.disk_allowance`.
+        timeout: How long a background sync may take before the leader steps down, excluding `Raft.timeout_extension`.
         on_truncate: Called before uncommitted entries are truncated.
     """
 
@@ -159,7 +159,7 @@ class LogWriter:
 
     def finish_sync(self, sync: BackgroundSync, now: float) -> None:
         """Record a completed background sync. It counts only if this peer has been the leader throughout."""
-        self._raft.note_write(now - sync.began, now)
+        self._raft.note_write(now - sync.started_at, now)
         if sync is self.running_sync:
             self.running_sync = None
             self._raft.log_synced(sync.last_index)
@@ -172,7 +172,7 @@ class LogWriter:
     def sync_deadline(self) -> float:
         """When the sync in flight becomes overdue."""
         sync = self.running_sync
-        return math.inf if sync is None else sync.began + self._timeout + self._raft.disk_allowance
+        return math.inf if sync is None else sync.started_at + self._timeout + self._raft.timeout_extension
 
     @property
     def lags_quorum(self) -> bool:
@@ -185,6 +185,6 @@ class LogWriter:
     def check_sync(self, now: float) -> None:
         """Step down if the sync is overdue, so that the cluster can elect a leader with a working disk."""
         if now >= self.sync_deadline and self.lags_quorum:
-            limit = f"{self._timeout + self._raft.disk_allowance:.1f} s"
+            limit = f"{self._timeout + self._raft.timeout_extension:.1f} s"
             logger.warning("%s: log sync has taken more than %s; stepping down", self._raft.id, limit)
             self._raft.step_down(now, f"fsync on {self._raft.id} exceeded {limit}")

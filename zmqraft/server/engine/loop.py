@@ -40,7 +40,7 @@ class Host(Protocol):
     def receive(self, deadline: float) -> bool:
         """Wait for messages until ``deadline``, and pass them to the engine.
 
-        Returns whether an iteration is needed; see `Engine.receive_reply` and `Engine.receive_other`.
+        Returns whether an iteration is needed; see `Engine.receive_reply` and `Engine.receive_request`.
         """
 
     def send(self, actions: list[LinkAction]) -> None:
@@ -53,12 +53,12 @@ class Host(Protocol):
         """Run a sync in the background, then call `LogWriter.finish_sync` in the loop's thread."""
 
     def apply(self, batch: EntryBatch, term: int) -> None:
-        """Apply entries to the state machine, possibly asynchronously, then call `Engine.applied`."""
+        """Apply entries to the state machine, possibly asynchronously, then call `Engine.on_apply`."""
 
     def restore(self, snapshot: SnapshotBase) -> None:
         """Restore the state machine from a leader's snapshot, after the entries of earlier `apply` calls."""
 
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         """React to changes. Called before any message is sent to a new peer."""
 
     def tick(self, now: float) -> float:
@@ -121,11 +121,11 @@ class HostLoop:
         if raft.synced_index > synced_index:
             engine.counters.sync_seconds.add(finished - began)
             raft.note_write(finished - self._began, finished)
-        engine.counters.committed(raft.commit_index, finished)
+        engine.counters.record_commit(raft.commit_index, finished)
         if (changes := engine.take_changes()) is not None:
             if changes.leader:
                 self._report_leader(finished, host.wall_seconds())
-            host.changed(changes)
+            host.on_changes(changes)
         if actions:
             host.send(actions)
         now = host.now()
@@ -152,7 +152,7 @@ class HostLoop:
         leader_id, term, reason = raft.leader_id, raft.current_term, raft.reason
         if leader_id != raft.known_leader_id:
             return  # A learner's leader hint has no term.
-        self._engine.counters.leader_changed(leader_id, term, reason, now, wall_seconds)
+        self._engine.counters.record_leader_change(leader_id, term, reason, now, wall_seconds)
         logger.info(
             "%s: %s in term %d: %s",
             raft.id,

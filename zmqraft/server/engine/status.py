@@ -82,28 +82,30 @@ class Counters:
         self._wrong_secret_at: dict[str, float] = {}
         self._warn_at: dict[str, float] = {}
 
-    def proposed(self, last_index: int, count: int, now: float) -> None:
+    def record_proposal(self, last_index: int, count: int, now: float) -> None:
         """Record a proposed batch of updates."""
         self.batch_entries.add(count)
         self._proposed.append((last_index, now))
 
-    def committed(self, index: int, now: float) -> None:
+    def record_commit(self, index: int, now: float) -> None:
         """Record the commit latency of the batches up to ``index``."""
         proposed = self._proposed
         while proposed and proposed[0][0] <= index:
             self.commit_seconds.add(now - proposed.popleft()[1])
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Discard the uncommitted batches, because another leader may overwrite them."""
         self._proposed.clear()
 
-    def leader_changed(self, leader_id: str | None, term: int, reason: str, now: float, wall_seconds: float) -> None:
+    def record_leader_change(
+        self, leader_id: str | None, term: int, reason: str, now: float, wall_seconds: float
+    ) -> None:
         """Record a new leader, or the loss of the leader if ``leader_id`` is None."""
         self.leader_since = now
         self.leader_changes += leader_id is not None
         self.leaders.append((leader_id, term, wall_seconds, reason))
 
-    def wrong_secret(self, sender: str, now: float) -> bool:
+    def record_wrong_secret(self, sender: str, now: float) -> bool:
         """Record a wrong secret from a peer id, or from any client if empty. Return whether a warning is due."""
         if sender not in self._warn_at and len(self._warn_at) >= _WRONG_SECRETS_MAX:
             return False

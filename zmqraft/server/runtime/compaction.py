@@ -139,7 +139,7 @@ class Compactor:
         """Set the host. Call this before `tick`."""
         self._host = host
 
-    def snapshot_installed(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
         context = self._log.snapshot.context
         if context.peers is not None:

@@ -563,7 +563,7 @@ class _PeerThread:
 
     def send_soon(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
         message = [*route, *frames]
-        self.engine.unread.count(route[0], sum(map(len, frames)))
+        self.engine.unread.add_pending(route[0], sum(map(len, frames)))
         self.call_soon(lambda: self._messages.append(message))
 
     def _run_callbacks(self) -> bool:
@@ -691,7 +691,7 @@ class _PeerThread:
     def sync(self, sync: BackgroundSync) -> None:
         def done() -> None:
             now = time.monotonic()
-            self.engine.counters.sync_seconds.add(now - sync.began)
+            self.engine.counters.sync_seconds.add(now - sync.started_at)
             self.engine.writer.finish_sync(sync, now)
 
         self._sync_thread.submit(sync.run, lambda _: self.call_soon(done), self._fail_soon)
@@ -714,7 +714,7 @@ class _PeerThread:
         self._applier.submit(batch, term)
 
     def _applied(self, index: int) -> None:
-        self.engine.applied(index)
+        self.engine.on_apply(index)
         if self._publisher is not None:
             self._publish(self._publisher, index)
 
@@ -744,12 +744,12 @@ class _PeerThread:
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self._applier.restore(snapshot)
-        self.compactor.snapshot_installed()
+        self.compactor.on_snapshot_installed()
         self._peer.emit("snapshot", snapshot.index)
 
     # --- changes and maintenance ------------------------------------------------------------------------------------
 
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         """Propagate changes to the links, the keys, the state machine and the event callbacks."""
         raft = self.engine.raft
         self._tick_at = -math.inf
@@ -764,9 +764,9 @@ class _PeerThread:
         if changes.configuration:
             self._peer.emit("config", raft.configuration)
         if changes.role:
-            self._state_machine.role_changed(raft.role.value, raft.current_term)
+            self._state_machine.on_role_change(raft.role.value, raft.current_term)
             if self._publisher is not None:
-                self._publisher.role_changed(raft.role.value, raft.current_term)
+                self._publisher.on_role_change(raft.role.value, raft.current_term)
             self._peer.emit("state", raft.role.value, raft.current_term)
 
     def _update_member_keys(self) -> None:
@@ -787,10 +787,10 @@ class _PeerThread:
         log, last_index = self.engine.log, self.engine.log.last_index
         self._sockets.io_threads.iteration_finished(last_index - self._previous_index)
         self._previous_index = last_index
-        if log.needs_preparation and not self._is_preparing:
+        if log.needs_preallocation and not self._is_preparing:
             self._is_preparing = True
             # An error can be ignored here, because the next append raises it too.
-            self._prepare_thread.submit(log.prepare, self._prepared, self._prepared)
+            self._prepare_thread.submit(log.preallocate, self._prepared, self._prepared)
         if now < self._tick_at:
             return self._tick_at
         self._tick_at = now + _TICK_INTERVAL

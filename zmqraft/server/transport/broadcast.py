@@ -231,7 +231,7 @@ class BroadcastStateMachine(StateMachineBase):
                     limits.disconnect(descriptor)
                     del self._subscribers[descriptor]
 
-    def role_changed(self, role: str, term: int) -> None:
+    def on_role_change(self, role: str, term: int) -> None:
         """Start or stop publishing."""
         self._is_leader = role == "leader"
         self._term = term

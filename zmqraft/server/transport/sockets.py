@@ -245,7 +245,7 @@ class PeerSockets:
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
-                has_work = engine.receive_other(frames, entries, now) or has_work
+                has_work = engine.receive_request(frames, entries, now) or has_work
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
                     limits.disconnect_client(frames[0])

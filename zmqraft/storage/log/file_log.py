@@ -7,7 +7,7 @@ The log recovers from a crash at any point, because every operation orders its w
 - **Rollover.** Only the newest file can have unsynced entries. It is synced and marked closed before the next one is
   added. The next file's header, name and directories are durable before its first entry is written.
 - **Preallocation.** The newest file is allocated ahead of the entries, so a sync need not update the file size.
-  `FileLog.prepare` extends that allocation and creates a spare next file, possibly in another thread. The spare is
+  `FileLog.preallocate` extends that allocation and creates a spare next file, possibly in another thread. The spare is
   renamed into place when needed.
 - **Truncation.** `FileLog.truncate_after` durably empties files from the newest backward, ending with the file that
   holds the new last entry. Only then does it unlink the emptied files, newest first. A crash leaves a longer log, but
@@ -82,7 +82,7 @@ class _Limits(NamedTuple):
 class FileLog(IndexedLog):
     """A log on disk. Create it with `open`.
 
-    It is not thread-safe, except for `prepare`, `find_snapshot`, and the callbacks returned by the ``begin_*`` methods.
+    It is not thread-safe, except for `preallocate`, `find_snapshot`, and callbacks from the ``begin_*`` methods.
     """
 
     _indexes: LogContents
@@ -117,7 +117,7 @@ class FileLog(IndexedLog):
         self._batch_count = 0
         # Held while files are created, allocated, added, removed or truncated.
         self._files_lock = threading.Lock()
-        # Set while the writer waits for that lock, so that `prepare` releases it early; see `_locked_files`.
+        # Set while the writer waits for that lock, so that `preallocate` releases it early; see `_locked_files`.
         self._files_contended = False
         # Held while unneeded files are removed, and while a snapshot replaces the log.
         self._removing = threading.Lock()
@@ -294,14 +294,14 @@ class FileLog(IndexedLog):
 
     @contextlib.contextmanager
     def _locked_files(self) -> Iterator[None]:
-        """Acquire `_files_lock`, interrupting a `prepare` that is zero-filling a file."""
+        """Acquire `_files_lock`, interrupting a `preallocate` that is zero-filling a file."""
         self._files_contended = True
         with self._files_lock:
             self._files_contended = False
             yield
 
     @property
-    def needs_preparation(self) -> bool:
+    def needs_preallocation(self) -> bool:
         return (self._needs_allocation or self._needs_spare) and self.failure is None
 
     @property
@@ -319,7 +319,7 @@ class FileLog(IndexedLog):
             return False
         return available * count < (newest.capacity - count) * newest.data_size
 
-    def prepare(self) -> None:
+    def preallocate(self) -> None:
         with self._files_lock:
             newest, limits = self._files[-1], self._limits
             if self.failure is None and self._needs_allocation:

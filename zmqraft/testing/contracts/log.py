@@ -328,12 +328,12 @@ class LogContract(ABC):
         log.close()
 
     def test_prepare_preserves_entries(self) -> None:
-        """Preallocation with ``prepare()`` has no visible effect."""
+        """Preallocation with ``preallocate()`` has no visible effect."""
         log = self.open_log("preparing")
         entries = [make_entry(index) for index in range(1, 61)]
         for entry in entries:
-            if log.needs_preparation:
-                log.prepare()
+            if log.needs_preallocation:
+                log.preallocate()
             log.append(batch_of(entry))
         check(read_all(log), entries, "the entries")
         log.close()
@@ -478,8 +478,8 @@ class LogContract(ABC):
         if remove is not None:
             remove()
         check_raises(ValueError, "a compaction below the snapshot", log.begin_compaction, late([b"state at 55"]))
-        if log.needs_preparation:
-            log.prepare()
+        if log.needs_preallocation:
+            log.preallocate()
         new = [make_entry(index, 2) for index in range(101, 131)]
         log.append(batch_of(*new))
         log.sync()

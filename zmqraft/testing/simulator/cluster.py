@@ -262,7 +262,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.invariants.check(peer)
             self.responses.iteration_finished(peer)
 
-    def role_changed(self, peer: SimulatedPeer) -> None:
+    def on_role_change(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")
         if peer.running.raft.role in (Role.CANDIDATE, Role.LEADER):
             self.on_operation(peer, "election")

@@ -115,7 +115,7 @@ class Environment(Generic[_Peer]):
     def link_closed(self, peer: _Peer, peer_id: str) -> None:
         """Called after the peer has closed its DEALER socket to ``peer_id``."""
 
-    def role_changed(self, peer: _Peer) -> None:
+    def on_role_change(self, peer: _Peer) -> None:
         """Called after the peer's role or term has changed."""
 
     def proposed(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:

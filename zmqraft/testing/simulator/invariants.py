@@ -424,7 +424,7 @@ class Invariants(Agreement):
         raft = peer.running.raft
         term = raft.current_term
         since, sync_term = peer.sync_began
-        late_at = since + peer.settings.election_timeout_max / 1000 + raft.disk_allowance
+        late_at = since + peer.settings.election_timeout_max / 1000 + raft.timeout_extension
         is_late = peer.log.is_syncing and sync_term == term and peer.iteration_began >= late_at
         # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:

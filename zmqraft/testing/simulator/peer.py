@@ -258,7 +258,7 @@ class SimulatedPeer:
         #: The last index of that sync, and the commit index at the start of the latest iteration.
         self.sync_index = self.iteration_commit = 0
         #: The largest timeout extension for slow disks since the process started, in seconds.
-        self.disk_allowance = 0.0
+        self.timeout_extension = 0.0
         #: The number of iterations that blocked on the disk.
         self.slow_iterations = 0
         #: Received messages as (responder id, frames). The id is empty for requests to the ROUTER socket.
@@ -300,7 +300,7 @@ class SimulatedPeer:
     def start(self) -> None:
         """Open the data directory and start the peer. Raises the same startup errors as a real peer."""
         self.stop()
-        self.failure, self.disk_allowance = None, 0.0
+        self.failure, self.timeout_extension = None, 0.0
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
         machine = self.machine = self._make_machine()
@@ -316,7 +316,7 @@ class SimulatedPeer:
             limits=self._cluster.limits,
         )
         self.local_updates = _LocalUpdates(self, self._cluster, engine.last_applied)
-        self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.applied)
+        self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.on_apply)
         self.transfers = TransferRequests(engine.raft, engine.transfer)
         self.compactor = Compactor(self.settings, engine, self.log)
         self.compactor.attach(self)
@@ -446,7 +446,7 @@ class SimulatedPeer:
 
     def _finish_iteration(self) -> None:
         self._loop.finish()
-        self.disk_allowance = max(self.disk_allowance, self.running.raft.disk_allowance)
+        self.timeout_extension = max(self.timeout_extension, self.running.raft.timeout_extension)
         self._cluster.iterations += 1
         self._cluster.fast_iterations += self.running.fast_path.is_active
         self.in_iteration = False
@@ -499,7 +499,7 @@ class SimulatedPeer:
             self._cluster.reply(self, frames)
 
     def sync(self, sync: BackgroundSync) -> None:
-        self.sync_began, self.sync_index = (sync.began, self.running.raft.current_term), sync.last_index
+        self.sync_began, self.sync_index = (sync.started_at, self.running.raft.current_term), sync.last_index
         self.slow_iterations += self.disk.sync_s > 0
         self.later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
 
@@ -514,10 +514,10 @@ class SimulatedPeer:
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self._applier.restore(snapshot)
-        self.compactor.snapshot_installed()
+        self.compactor.on_snapshot_installed()
         self._cluster.restored(self, snapshot.index)
 
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         raft, urls = self.running.raft, self.running.link_urls
         if changes.leader or changes.configuration or changes.links:
             self.local_updates.cluster_changed(raft.known_leader_id, self.running.known_urls)
@@ -526,8 +526,8 @@ class SimulatedPeer:
         if changes.configuration:
             self._link.emit("config", raft.configuration)
         if changes.role:
-            self._cluster.role_changed(self)
-            self.machine.role_changed(raft.role.value, raft.current_term)
+            self._cluster.on_role_change(self)
+            self.machine.on_role_change(raft.role.value, raft.current_term)
             self._link.emit("state", raft.role.value, raft.current_term)
         if changes.links:
             for peer_id, url in self._links.items():
@@ -536,9 +536,9 @@ class SimulatedPeer:
             self._links = urls
 
     def tick(self, now: float) -> float:
-        if self.log.needs_preparation:
+        if self.log.needs_preallocation:
             self._cluster.preparing(self)
-            self.log.prepare()
+            self.log.preallocate()
         self.transfers.tick(now)
         machine_deadline = self.machine.tick(now)
         return min(math.inf if machine_deadline is None else machine_deadline, self.compactor.tick(now))

@@ -82,7 +82,7 @@ class ProtocolInvariants:
     def _campaign_timeout(peer: SimulatedPeer) -> float:
         # A stall shorter than a timeout, just before the peer would campaign, adds another timeout.
         longest = 3 * peer.settings.election_timeout_max + constants.ELECTION_TIMEOUT_START_EXTRA_MS
-        return longest / 1000 + 3 * peer.disk_allowance + _EPSILON_S
+        return longest / 1000 + 3 * peer.timeout_extension + _EPSILON_S
 
     def _reset_timer(self, peer: SimulatedPeer) -> None:
         self._waiting[peer.id] = (peer.iteration_began, peer.running.raft.role, peer.incarnation)

@@ -43,7 +43,7 @@ class _Backlog:
 class UnreadReplies:
     """Byte counts of the replies that clients have not read yet.
 
-    A reply is counted in two stages: from `count` until the host collects it (`taken`), and from `count_sent` until
+    A reply is counted in two stages: from `add_pending` until `clear_pending`, and from `add_sent` until
     libzmq has transmitted it or the connection has closed.
 
     Args:
@@ -59,17 +59,17 @@ class UnreadReplies:
         self._sent_size = 0
         self._polled_at = 0.0
 
-    def count(self, identity: bytes, size: int) -> None:
+    def add_pending(self, identity: bytes, size: int) -> None:
         """Count a reply of ``size`` bytes until the host collects it. May be called from any thread."""
         self._pending[identity] = self._pending.get(identity, 0) + size
         self.pending_size += size
 
-    def taken(self) -> None:
+    def clear_pending(self) -> None:
         """Record that the host has collected all counted replies."""
         self._pending.clear()
         self.pending_size = 0
 
-    def count_sent(self, identity: bytes, size: int) -> bool:
+    def add_sent(self, identity: bytes, size: int) -> bool:
         """Count a reply that is about to be sent. If this returns True, pass its tracker to `track`."""
         if size < _COUNTED_SIZE_MIN:
             return False

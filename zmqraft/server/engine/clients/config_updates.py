@@ -266,7 +266,7 @@ class ConfigUpdates:
         elif now >= self.deadline:
             self.deadline = now + _ACCEPT_INTERVAL
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Redirect all waiting clients to the new leader, if known. They retry there with the same request id."""
         self._pending = None
         for route in self._waiting.values():

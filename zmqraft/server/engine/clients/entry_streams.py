@@ -182,7 +182,7 @@ class EntryStreams:
                 if len(stream.unacknowledged) >= self._snapshot_pipelines or self._maybe_pause(route, now):
                     return
                 frames = self._next_chunk(stream, stream.snapshot)
-                self._unread.count(route[0], len(frames[-1]))
+                self._unread.add_pending(route[0], len(frames[-1]))
                 yield [*route, *frames], None
                 continue
             if stream.previous_index < self._log.snapshot.index:
@@ -196,7 +196,7 @@ class EntryStreams:
                 return
             frames, entries = self._next_entries(stream)
             if entries is not None:
-                self._unread.count(route[0], entries.size)
+                self._unread.add_pending(route[0], entries.size)
                 if stream.packs:
                     frames, entries = frames + pack(entries), None
             yield [*route, *frames], entries

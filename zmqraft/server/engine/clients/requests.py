@@ -146,7 +146,7 @@ class ClientRequests:
         find_request = self._log.request_index.find
         return Intake(self._settings.secret, self._settings.max_log_entry_data_size, self._waiting, find_request)
 
-    def snapshot_installed(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Reject pending updates and switch to the new request index, after a snapshot has replaced the log."""
         self.refuse_updates()
         self.intake = self._new_intake()
@@ -388,14 +388,14 @@ class ClientRequests:
             self._accept.append((now + ACCEPT_AFTER, batch.first_index, batch.last_index))
         return batch
 
-    def applied(self, last_applied: int) -> None:
+    def on_apply(self, last_applied: int) -> None:
         """Acknowledge the updates up to ``last_applied``, which the state machine has applied."""
         first = self.last_applied + 1
         self.last_applied = last_applied
         self._waiting.applied(first, last_applied, self.replies)
         self._quotas.release(last_applied)
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
         self.intake.close()
         self._accept.clear()
@@ -446,7 +446,7 @@ class ClientRequests:
         self._quotas = ClientQuotas()
 
     def _refuse_all(self) -> None:
-        self.config_updates.leadership_lost()
+        self.config_updates.on_leadership_lost()
         self.refuse_updates()
         self.replies.extend(self._streams.refuse_all(self._raft.known_leader_id))
 

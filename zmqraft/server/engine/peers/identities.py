@@ -173,7 +173,7 @@ class Identities:
             peer.is_new_run = False
 
     @property
-    def copies(self) -> list[str]:
+    def duplicate_ids(self) -> list[str]:
         """The ids under which two processes have run concurrently."""
         return [peer_id for peer_id, peer in self._peers.items() if peer.is_duplicate]
 

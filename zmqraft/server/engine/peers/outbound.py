@@ -163,7 +163,7 @@ class OutboundRpcs:
             elif peer.progress is not progress:
                 self._reset_peer(peer)
 
-    def role_changed(self, *, was_leader: bool) -> None:
+    def on_role_change(self, *, was_leader: bool) -> None:
         """Reset the state of all peers for a new role or term.
 
         A former leader reconnects to discard queued entries. Other roles keep their connections, because on a
@@ -187,7 +187,7 @@ class OutboundRpcs:
         """Handle a closed connection. The next connection may reach a different process."""
         if (peer := self.peers.get(peer_id)) is not None:
             peer.reset_capabilities()
-            peer.lost(now)
+            peer.mark_lost(now)
             peer.silent_since = math.inf
 
     # --- replies ----------------------------------------------------------------------------------------------------
@@ -318,7 +318,7 @@ class OutboundRpcs:
         except ValueError as error:
             raise RemoteProtocolError(f"{peer_id!r} sent an invalid configuration: {error}") from None
         if is_leader:
-            self._raft.configuration_confirmed(peer_id, configuration.urls)
+            self._raft.confirm_configuration(peer_id, configuration.urls)
         elif leader_id is not None:
             self._reported_members, self._reported_until = configuration.peers, now + _REPORTED_MEMBERS_TTL
 
@@ -474,7 +474,7 @@ class OutboundRpcs:
         # Any of the outstanding requests may have been lost.
         peer.abandon_requests()
         if peer.snapshot is not None:
-            peer.snapshot.lost()
+            peer.snapshot.rewind()
         else:
             self._raft.appends_lost(peer.id)
         return self._message_to(peer, now, unwritten)

@@ -155,7 +155,7 @@ class RemotePeer:
         self.deadline, self.is_lost = now + timeout, False
         return message
 
-    def lost(self, now: float) -> None:
+    def mark_lost(self, now: float) -> None:
         """Mark the outstanding requests as lost, so that they are retried immediately."""
         if self.outstanding:
             self.deadline, self.is_lost = now, True
@@ -163,7 +163,7 @@ class RemotePeer:
     def receive_ping_reply(self, token: int, now: float) -> None:
         """Handle a ping reply. Replies are ordered, so requests that preceded the ping and have no reply are lost."""
         if token == self.token:
-            self.lost(now)
+            self.mark_lost(now)
 
     def next_fragment(self, now: float) -> tuple[bytes, int, int, bytes] | None:
         """Return the message id, offset, total size and data of the fragment to send now, if any."""

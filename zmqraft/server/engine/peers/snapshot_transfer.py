@@ -148,7 +148,7 @@ class OutgoingSnapshot:
             self._seek(offset)
         return False
 
-    def lost(self) -> None:
+    def rewind(self) -> None:
         """Abandon the outstanding chunks, and resume after the acknowledged data."""
         self._seek(self._acknowledged)
 
