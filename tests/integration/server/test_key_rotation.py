@@ -253,7 +253,7 @@ def test_rejects_changes_that_would_partition_members(tmp_path: Path) -> None:
             (*urls, ("3", "tcp://127.0.0.1:1")): "needs the public key of the peer",
             (("1", with_key(urls[0][1], "")),): "must be consistent",
             (urls[0], ("3", with_key(urls[0][1], "0" * 64))): "must be unique",
-            tuple((peer_id, with_key(url, "0" * 64)) for peer_id, url in urls): "only one member at a time",
+            tuple((peer_id, with_key(url, "0" * 64)) for peer_id, url in urls): "only one member can change its key",
         }.items():
             with pytest.raises(RequestError, match=reason):
                 admin.request_config_update(None, members)

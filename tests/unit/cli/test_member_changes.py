@@ -39,7 +39,7 @@ def test_parse_peers(texts: list[str], expected: list[tuple[str, str]]) -> None:
         ([""], "invalid peer '', expected tcp://host:port/id"),
         (["h:1/a,"], "invalid peer '', expected tcp://host:port/id"),
         (["h:0/a"], "the port must be between 1 and 65535"),
-        (["tcp://0.0.0.0:1/a"], "0.0.0.0 means every address"),
+        (["tcp://0.0.0.0:1/a"], "0.0.0.0 is a wildcard"),
         (["ipc://h/a"], "must begin with tcp://"),
         (["h:1/%ff"], "the ID is not UTF-8"),
         (["h:1/%00"], "must not contain a null character"),
