@@ -93,7 +93,7 @@ class NotLeaderError(RequestError):
     `~zmqraft.client.ZmqRaftClient` follows the leader and does not raise this.
 
     Attributes:
-        leader_id: The id of the leader, or None if the peer does not know one.
+        leader_id: The id of the leader, or None if unknown.
     """
 
     def __init__(self, leader_id: str | None, message: str | None = None) -> None:
@@ -172,7 +172,7 @@ class ResultForgottenError(RequestError):
 
 
 class OutOfOrderError(RequestError):
-    """An entry stream skipped entries or went backward, and was closed. Start a new one from its ``last_index``."""
+    """An entry stream skipped entries or went backward, and was closed. Start a new stream from its ``last_index``."""
 
 
 class CompactedError(RequestError):
@@ -197,8 +197,8 @@ class ClosedError(RequestError):
 class CommandError(ZmqRaftError):
     """A command or query failed, and the original exception cannot be raised in the caller's process.
 
-    Either this process does not have the exception's class, or the command was rejected without any effect, because
-    some members do not support it or a class in its arguments yet.
+    Either the exception's class is not available in this process, or the command was rejected without any effect.
+    A command is rejected if some members do not yet support the command or the class of one of its arguments.
     """
 
 
@@ -224,7 +224,7 @@ class OutcomeUnknownError(RequestTimeoutError):
 
 
 class ReplicaFailedError(RequestError):
-    """This peer's objects are unusable, because their state has diverged from that of the other peers.
+    """This peer's objects are unusable, because their state has diverged from the other replicas.
 
     The peer still votes and stores entries.
     """

@@ -101,14 +101,14 @@ class Driver:
             message_id, message_type, secret, *arguments = frames
             assert secret == SECRET
             message = Sent(self.session.url, message_id, message_type, tuple(arguments))
-            self.session.sent()
+            self.session.mark_sent()
             if self.auto_reply_probes and self.session.ready and message_id in self.session._probes:
                 self.probe_count += 1
                 self.cluster_info(message, "1", is_leader=True)
             else:
                 self.unread.append(message)
-        if self.session.others and self.session.take_poll() is not None:
-            self.polled.append(self.session.others[len(self.polled) % len(self.session.others)])
+        if self.session.poll_urls and self.session.take_poll() is not None:
+            self.polled.append(self.session.poll_urls[len(self.polled) % len(self.session.poll_urls)])
         return self.unread
 
     def _follow_link(self) -> None:
@@ -181,7 +181,7 @@ class Driver:
     def hint(self, leader_id: str | None, *, cluster_id: str | None = None) -> None:
         """Deliver another peer's reply to a leader poll."""
         frames = Protocols.REQUEST_CONFIGURATION.encode_response(False, leader_id, PEERS, cluster_id)
-        self.session.receive_hint([b"\x01", *frames], self.now)
+        self.session.receive_poll_reply([b"\x01", *frames], self.now)
         self.flush()
 
     def find_leader(self, peer_id: str = "1") -> None:

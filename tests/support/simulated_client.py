@@ -85,13 +85,13 @@ class ClusterWithClient(SimulatedCluster):
         while (frames := session.next_frames()) is not None:
             link = session.link
             self._send(session.url, f"client {link}", frames, session.receive, lambda link=link: session.link == link)
-            session.sent()
-        others = session.others
+            session.mark_sent()
+        others = session.poll_urls
         if others and (probe := session.take_poll()) is not None:
             self.poll_count += 1
             url = others[self.poll_count % len(others)]
             name = f"poll {self.poll_count}"
-            self._send(url, name, probe, session.receive_hint, lambda: session.others == others)
+            self._send(url, name, probe, session.receive_poll_reply, lambda: session.poll_urls == others)
         at = min((at for each in driven if (at := each.next_time()) is not None), default=math.inf)
         assert at > self.now, "the client would busy-loop"
         if at < self._iterate_at:

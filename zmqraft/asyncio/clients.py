@@ -133,7 +133,7 @@ class RaftRequests(AsyncioClient):
         """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_updates`. ``updates`` may also be an
-        async iterable, in which case indexes are yielded even while it waits for its next item.
+        async iterable, in which case indexes are yielded even while the next update is awaited.
 
         Returns:
             An async iterator over the log indexes, in the order of ``updates``.
@@ -150,7 +150,7 @@ class RaftRequests(AsyncioClient):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the log, up to the entry that is last applied when the request arrives.
+        """Read the log, up to the last applied index at the time of the request.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_entries`.
 
@@ -280,18 +280,21 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         return await self._reader.entry(timeout)
 
     async def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
-        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it."""
+        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get_batch`.
+        """
         return await self._reader.batch(timeout)
 
     def batches(self) -> AsyncIterator[EntryBatch | SnapshotChunk]:
         """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
-        return iterate(lambda: self._unless_closed(self._reader.batch()))
+        return iterate(lambda: self._read_or_stop(self._reader.batch()))
 
     def __aiter__(self) -> AsyncIterator[LogEntry | SnapshotChunk]:
         return self
 
     async def __anext__(self) -> LogEntry | SnapshotChunk:
-        return await self._unless_closed(self._reader.entry())
+        return await self._read_or_stop(self._reader.entry())
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
@@ -321,7 +324,7 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
         return self
 
     async def __anext__(self) -> Broadcast:
-        return await self._unless_closed(self._queue.get())
+        return await self._read_or_stop(self._queue.get())
 
 
 class _AsyncSource(Source):
@@ -334,7 +337,7 @@ class _AsyncSource(Source):
 
     def _next(self, wake: Callable[[], None]) -> object:
         if self._task is None:
-            self._task = asyncio.ensure_future(_next_of(self._async_items))
+            self._task = asyncio.ensure_future(_next_item(self._async_items))
             self._task.add_done_callback(lambda _: wake())
         if not self._task.done():
             return NOT_READY
@@ -354,7 +357,7 @@ class _AsyncSource(Source):
                 task.exception()  # otherwise asyncio reports that it was never retrieved
 
 
-async def _next_of(items: AsyncIterator[object]) -> object:
+async def _next_item(items: AsyncIterator[object]) -> object:
     """Return the next item, or NOT_READY at the end, because a task cannot raise StopAsyncIteration."""
     try:
         return await items.__anext__()

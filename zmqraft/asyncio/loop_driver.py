@@ -34,13 +34,13 @@ class RequestFuture(PendingRequest, asyncio.Future[Any]):
 
     def set_result(self, result: Any, /) -> None:
         """Finish the request and set its result. Called by the session."""
-        self.ended()
+        self.detach()
         if not self.done():
             super().set_result(result)
 
     def set_exception(self, exception: type[BaseException] | BaseException, /) -> None:
         """Finish the request and set its error. Called by the session."""
-        self.ended()
+        self.detach()
         if not self.done():
             super().set_exception(exception)
 
@@ -52,7 +52,7 @@ class RequestFuture(PendingRequest, asyncio.Future[Any]):
         """
         if not super().cancel(msg):
             return False
-        self.cancelled_by_caller()
+        self.cancel_request()
         return True
 
 
@@ -111,7 +111,7 @@ class LoopDriver(Driver):
             )
         super().__init__(session, options)
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
-        self._scheduled = False
+        self._is_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
         # Commands deferred to the next iteration.
@@ -140,7 +140,7 @@ class LoopDriver(Driver):
             self._sync_connections()
             self._flush()
         except Exception as cause:
-            self._close(self._failed(cause))
+            self._close(self._report_failure(cause))
 
     def call_from_finalizer(self, command: Command) -> None:
         if self._loop.is_closed():
@@ -177,43 +177,43 @@ class LoopDriver(Driver):
 
     def _wake(self) -> None:
         """Schedule an iteration. Repeated calls are coalesced."""
-        if not self._scheduled and not self._closed:
-            self._scheduled = True
+        if not self._is_scheduled and not self._closed:
+            self._is_scheduled = True
             self._loop.call_soon(self._iterate)
 
-    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
-        descriptor = int(opened.getsockopt(zmq.FD))
-        self._descriptors[opened] = descriptor
+    def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
+        descriptor = int(zmq_socket.getsockopt(zmq.FD))
+        self._descriptors[zmq_socket] = descriptor
         self._loop.add_reader(descriptor, self._wake)
-        self._loop.add_reader(monitor_fd, self._connection_changed)
+        self._loop.add_reader(monitor_fd, self._on_connection_event)
 
-    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+    def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         # A closed loop watches nothing.
         with contextlib.suppress(RuntimeError):
-            self._loop.remove_reader(self._descriptors.pop(closing))
+            self._loop.remove_reader(self._descriptors.pop(zmq_socket))
             self._loop.remove_reader(monitor_fd)
 
-    def _connection_changed(self) -> None:
-        super()._connection_changed()
+    def _on_connection_event(self) -> None:
+        super()._on_connection_event()
         self._wake()
 
     # --- one iteration ----------------------------------------------------------------------------------------------
 
     def _iterate(self) -> None:
-        self._scheduled = False
+        self._is_scheduled = False
         if self._closed:
             return
         try:
             self._work()
         except Exception as cause:
-            self._close(self._failed(cause))
+            self._close(self._report_failure(cause))
 
     def _work(self) -> None:
         self._run_commands()
         for _ in range(_ROUNDS_MAX):
             now = self._loop.time()
             self.step(now)
-            count = self.receive_replies(now) + self.receive_hints(now) + self.receive_published(now)
+            count = self.receive_replies(now) + self.receive_poll_replies(now) + self.receive_published(now)
             if not count and not self.has_work():
                 break
         else:
@@ -222,15 +222,15 @@ class LoopDriver(Driver):
 
     def _set_timer(self) -> None:
         """Arm the timer for the next iteration. An earlier timer is kept, because firing early is harmless."""
-        at = self.next_time()
-        if at is None or at == math.inf:
+        deadline = self.next_time()
+        if deadline is None or deadline == math.inf:
             return
-        if at <= self._loop.time():
+        if deadline <= self._loop.time():
             self._wake()
-        elif self._timer is None or at < self._timer.when():
+        elif self._timer is None or deadline < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_at(at, self._on_timer)
+            self._timer = self._loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

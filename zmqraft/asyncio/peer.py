@@ -1,7 +1,7 @@
 """A peer for asyncio applications, with a state machine that runs in the event loop.
 
 Raft itself runs in its own thread, so that a slow disk cannot block the event loop and a busy event loop cannot delay
-heartbeats. Starting and closing also run in threads. Cancellation is deferred until they have finished, so that the
+heartbeats. Starting and closing also run in threads. Cancellation is deferred until the thread finishes, so that the
 peer is never left half started or half closed.
 """
 
@@ -29,8 +29,8 @@ _Result = TypeVar("_Result")
 class StateMachineBase(ABC):
     """Base class for state machines whose methods are coroutines. Subclasses must implement `apply_entries`.
 
-    The methods run in the peer's event loop, so other coroutines can read the state without locks, but they can also
-    observe it at every ``await``. `zmqraft.api.StateMachineBase` describes the contract in detail.
+    The methods run in the peer's event loop, so other coroutines can read the state without locks. They can also
+    see a partial update at any ``await``. `zmqraft.api.StateMachineBase` describes the contract in detail.
     """
 
     @property
@@ -40,7 +40,7 @@ class StateMachineBase(ABC):
 
     @abstractmethod
     async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply committed entries. Calls never overlap. If one raises or is cancelled, the peer stops.
+        """Apply committed entries. Calls never overlap. If a call raises or is cancelled, the peer stops.
 
         Args:
             entries: Consecutive entries of all types.
@@ -51,7 +51,7 @@ class StateMachineBase(ABC):
         """
 
     async def snapshot(self) -> bytes | Iterable[bytes] | None:
-        """Return a point-in-time view of the state, for log compaction.
+        """Return a point-in-time snapshot of the state, for log compaction.
 
         Returns:
             The state as bytes or as an iterable of chunks, or None if snapshots are not supported. An iterable is
@@ -156,7 +156,7 @@ class ZmqRaft(PeerProperties):
         self._peer: ThreadedPeer | None = None
         self._adapter: _LoopAdapter | None = None
         self._loop: asyncio.AbstractEventLoop
-        self._ended: asyncio.Event
+        self._closed_event: asyncio.Event
 
     @property
     def peer(self) -> ThreadedPeer:
@@ -190,7 +190,7 @@ class ZmqRaft(PeerProperties):
             StorageError: The stored data cannot be used.
         """
         self._loop = asyncio.get_running_loop()
-        self._ended = asyncio.Event()
+        self._closed_event = asyncio.Event()
         try:
             await uninterrupted(self._start)
         except BaseException:
@@ -206,7 +206,7 @@ class ZmqRaft(PeerProperties):
     def _notify_closed(self) -> None:
         # A closed loop has no waiters.
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._ended.set)
+            self._loop.call_soon_threadsafe(self._closed_event.set)
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
@@ -218,7 +218,7 @@ class ZmqRaft(PeerProperties):
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
         if self.peer.state not in ("closed", "failed"):
-            await self._ended.wait()
+            await self._closed_event.wait()
 
     async def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Any:
         """Append an entry to the log, and wait until this peer has applied it. This also works on a follower.
@@ -327,14 +327,14 @@ def build_peer(
 
 async def uninterrupted(function: Callable[[], _Result]) -> _Result:
     """Return the result of a function that runs in a thread, deferring cancellation until it has finished."""
-    running = asyncio.ensure_future(asyncio.to_thread(function))
+    task = asyncio.ensure_future(asyncio.to_thread(function))
     cancelled: asyncio.CancelledError | None = None
-    while not running.done():
+    while not task.done():
         try:
-            await asyncio.wait([running])
+            await asyncio.wait([task])
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
-        running.exception()  # otherwise asyncio reports that it was never retrieved
+        task.exception()  # otherwise asyncio reports that it was never retrieved
         raise cancelled
-    return running.result()
+    return task.result()

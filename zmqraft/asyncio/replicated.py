@@ -35,15 +35,16 @@ _T = TypeVar("_T")
 
 logger = logging.getLogger(__name__)
 
-#: How long commands run before yielding to other coroutines, in seconds.
+#: Time slice for running commands before yielding to other coroutines, in seconds.
 _SLICE_S: Final = 0.005
-#: How long new calls are held back for batching while commands are running, in seconds. Their entries would queue
-#: behind those commands anyway.
+#: Maximum batching delay for new calls while commands are running, in seconds. The new entries would queue behind
+#: the running commands anyway.
 _BATCH_DELAY_S: Final = 0.05
-#: How often to check whether the event loop still exists, in seconds.
+#: Interval between checks for a closed event loop, in seconds.
 _LOOP_CHECK_S: Final = 1.0
-#: Submitting cannot block while fewer than ``_IN_FLIGHT_MAX`` entries of up to ``_SMALL_SIZE`` bytes are in flight.
+#: Maximum number of small entries in flight for which submitting cannot block.
 _IN_FLIGHT_MAX: Final = 4000
+#: Maximum size of a small entry, in bytes.
 _SMALL_SIZE: Final = 16 * 1024
 
 
@@ -61,10 +62,10 @@ class _EventLoop(Runner):
         outcomes: SimpleQueue[BaseException | None] = SimpleQueue()
 
         def advance() -> None:
-            until = time.monotonic() + _SLICE_S
+            deadline = time.monotonic() + _SLICE_S
             try:
                 for _ in steps:
-                    if time.monotonic() > until:
+                    if time.monotonic() > deadline:
                         self._has_commands = True
                         self.loop.call_soon(advance)
                         return
@@ -102,10 +103,10 @@ class _EventLoop(Runner):
         if asyncio._get_running_loop() is not self.loop:
             function()
             return
-        until = time.monotonic() + _BATCH_DELAY_S
+        deadline = time.monotonic() + _BATCH_DELAY_S
 
         def call() -> None:
-            if self._has_commands and time.monotonic() < until:
+            if self._has_commands and time.monotonic() < deadline:
                 self.loop.call_soon(call)
             else:
                 function()
@@ -113,8 +114,9 @@ class _EventLoop(Runner):
         self.loop.call_soon(call)
 
 
-#: The futures of peers starting in the main thread, and the application's handlers for the signals that cancel them.
+#: The futures of peers starting in the main thread.
 _starting: Final[set[asyncio.Future[None]]] = set()
+#: The application's SIGINT and SIGTERM handlers, saved while peers are starting.
 _handlers: Final[dict[int, Callable[[int, FrameType | None], object]]] = {}
 
 
@@ -125,7 +127,7 @@ def _handle_signal(number: int, frame: FrameType | None) -> None:
 
 
 @contextlib.contextmanager
-def _cancelled_by_signals(future: asyncio.Future[None]) -> Iterator[None]:
+def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
     """Cancel a future on SIGINT or SIGTERM, before the application's handler runs."""
     if current_thread() is not main_thread():
         yield  # only the main thread can handle signals
@@ -141,9 +143,9 @@ def _cancelled_by_signals(future: asyncio.Future[None]) -> Iterator[None]:
     finally:
         _starting.remove(future)
         if not _starting:
-            for each, handler in _handlers.items():
-                if signal.getsignal(each) is _handle_signal:  # unless the application has replaced it
-                    signal.signal(each, handler)
+            for signum, handler in _handlers.items():
+                if signal.getsignal(signum) is _handle_signal:  # unless the application has replaced it
+                    signal.signal(signum, handler)
             _handlers.clear()
 
 
@@ -193,19 +195,19 @@ class Peer(PeerBase):
         try:
             await uninterrupted(self._node.start)
             if self._wait:
-                await self._until_ready()
+                await self._wait_ready()
         except BaseException:
             await self.close()
             raise
 
-    async def _until_ready(self) -> None:
+    async def _wait_ready(self) -> None:
         """Wait until the peer is ready, or until SIGINT or SIGTERM.
 
         uvicorn acts on signals only after application startup, so Ctrl-C would otherwise have no effect.
         """
         ready = asyncio.wrap_future(self._node.started)
         try:
-            with _cancelled_by_signals(ready):
+            with _cancel_on_signal(ready):
                 await asyncio.wait([ready])
         finally:
             ready.cancel()
@@ -221,7 +223,11 @@ class Peer(PeerBase):
 
     @contextlib.asynccontextmanager
     async def lifespan(self, _: object) -> AsyncIterator[None]:
-        """Run the peer for the lifetime of an ASGI application: ``FastAPI(lifespan=peer.lifespan)``."""
+        """Run the peer for the lifetime of an ASGI application: ``FastAPI(lifespan=peer.lifespan)``.
+
+        Args:
+            _: The application. Ignored.
+        """
         async with self:
             yield
 
@@ -335,24 +341,24 @@ class Peer(PeerBase):
             await self._renew(lease, ttl, asyncio.sleep)
             block.cancel()
 
-        renewing = asyncio.create_task(renew())
+        renewal = asyncio.create_task(renew())
         try:
             yield lease
         except asyncio.CancelledError:
             # The renewal task finishes only after it has cancelled the block, but the cancellation may also come from
             # elsewhere.
-            if not renewing.done() or block.uncancel() > cancelled_before:
+            if not renewal.done() or block.uncancel() > cancelled_before:
                 raise
             raise LeaseLostError(f"the lease on lock {name!r} has expired, so another process may hold it") from None
         finally:
-            renewing.cancel()
+            renewal.cancel()
             await self._release(lease)
 
     async def run_on_one(self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = 5.0) -> _T:
         """Run a coroutine function in only one of the processes that call this, with failover.
 
-        The other processes wait. If the active one exits or loses its lease, the next one starts the function. During a
-        failover, the two runs can overlap briefly; see `lock`.
+        The other processes wait. If the active process exits or loses its lease, a waiting process starts the function.
+        During a failover, the two runs can overlap briefly; see `lock`.
 
         Args:
             name: The name of the lock.

@@ -15,8 +15,9 @@ from zmqraft.errors import ConfigurationError, ZmqRaftError
 
 _STATUS_FAILED = 1
 _STATUS_USAGE = 2
-#: The statuses that a shell reports for a process killed by SIGINT and SIGPIPE.
+#: Shell exit status of a process killed by SIGINT.
 _STATUS_INTERRUPTED = 130
+#: Shell exit status of a process killed by SIGPIPE.
 _STATUS_BROKEN_PIPE = 141
 
 _SECTIONS = {
@@ -30,7 +31,7 @@ _NO_SUBCOMMAND = getattr(click.exceptions, "NoArgsIsHelpError", ())
 
 
 class _LazyGroup(click.Group):
-    """Imports the module of a command on first use, so that client commands start fast."""
+    """Imports each command's module on first use, so that client commands start fast."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for names in _SECTIONS.values() for name in names]

@@ -34,14 +34,14 @@ _IDS = ("a", "b", "c")
 _HOST = "127.0.0.1"
 #: The default input: a few thousand lines of real text that come with Python.
 DEFAULT_FILE = Path(sysconfig.get_path("stdlib"), "argparse.py")
-#: Below the ephemeral port range, and above the ports of the test suite.
+#: Ports for the peers: below the ephemeral range, and above the test suite's ports.
 _PORTS = range(28_000, 32_768)
-#: Long enough for an election on a very slow machine.
+#: Timeout of each step, in seconds. Long enough for an election on a very slow machine.
 _STEP_TIMEOUT_S = 60.0
 _REQUEST_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.05
+_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _IN_FLIGHT_MAX = 256
-_IN_FLIGHT_DIVISOR = 8
 
 _Result = TypeVar("_Result")
 
@@ -68,14 +68,14 @@ def demo(file: Path | None, keep: bool, as_json: bool) -> None:
         lines = source.readlines()
     if len(lines) < 2:
         raise DemoError(f"{file}: the demo needs a file with at least 2 lines")
-    with Interruption() as interruption, _directory(keep) as directory, Reporter(quiet=as_json) as reporter:
+    with SignalGuard() as signals, _directory(keep) as directory, Reporter(quiet=as_json) as reporter:
         reporter.message(f"{describe_version()}: starting three peers in {directory}")
         reporter.message(f"input: {file} ({len(lines)} lines, {sum(map(len, lines))} bytes)")
-        result = _replicate(directory, lines, reporter, interruption)
+        result = _replicate(directory, lines, reporter, signals)
     if as_json:
         click.echo(json.dumps({**result, **({"directory": str(directory)} if keep else {})}))
     if not result["ok"]:
-        raise DemoError("not every copy is identical to the file")
+        raise DemoError("one or more replicas differ from the input file")
 
 
 @contextlib.contextmanager
@@ -90,9 +90,9 @@ def _directory(keep: bool) -> Iterator[Path]:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interruption: Interruption) -> dict[str, Any]:
-    """Run the demo, and return the results for JSON."""
-    with _Cluster(directory, interruption) as cluster:
+def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals: SignalGuard) -> dict[str, Any]:
+    """Run the demo, and return a JSON-serializable summary."""
+    with _Cluster(directory, signals) as cluster:
         urls, secret = list(cluster.urls.values()), cluster.secret
         received: list[LogEntry] = []
         with (
@@ -101,11 +101,11 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interrup
         ):
             thread = threading.Thread(target=_collect, args=(subscriber, received), name="zmqraft-demo", daemon=True)
             thread.start()
-            indexes, result = _append_with_failover(cluster, client, lines, reporter, interruption)
+            indexes, result = _append_with_failover(cluster, client, lines, reporter, signals)
             last_index = indexes[-1]
             for peer_id in _IDS:
                 cluster.wait_committed(peer_id, last_index)
-            interruption.wait_for(
+            signals.wait_for(
                 lambda: not thread.is_alive() or (received and received[-1].index >= last_index),
                 f"the subscriber did not receive entry {last_index}",
             )
@@ -115,19 +115,19 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, interrup
     copies |= {f"peer {peer_id}": _read_log(directory / peer_id) for peer_id in _IDS}
     identical = {}
     for name, entries in copies.items():
-        found = difference(entries, lines, indexes)
-        identical[name] = found is None
-        reporter.message(f"{name}: {f'NOT IDENTICAL: {found}' if found else 'identical, each line exactly once'}")
+        mismatch = first_mismatch(entries, lines, indexes)
+        identical[name] = mismatch is None
+        reporter.message(f"{name}: {f'NOT IDENTICAL: {mismatch}' if mismatch else 'identical, each line exactly once'}")
     size = sum(map(len, lines))
     return {"ok": all(identical.values()), "lines": len(lines), "sizeBytes": size, **result, "identical": identical}
 
 
 def _append_with_failover(
-    cluster: _Cluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, interruption: Interruption
+    cluster: _Cluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, signals: SignalGuard
 ) -> tuple[list[int], dict[str, Any]]:
     """Append all lines, killing the leader after half of them and restarting it after three quarters.
 
-    Returns the index of each line, and the results for JSON.
+    Returns the index of each line, and a JSON-serializable summary.
     """
 
     def find_leader(killed: str = "") -> str:
@@ -135,7 +135,7 @@ def _append_with_failover(
             leader_id = client.request_config(timeout=_STEP_TIMEOUT_S).leader_id
             return None if leader_id == killed else leader_id
 
-        return interruption.wait_for(query, "no leader was elected")
+        return signals.wait_for(query, "no leader was elected")
 
     total = len(lines)
     half = total // 2
@@ -143,16 +143,16 @@ def _append_with_failover(
     ids = {url: peer_id for peer_id, url in cluster.urls.items()}
     killed = new_leader = ""
     indexes: list[int] = []
-    pause_s = 0.0
-    start = last = time.monotonic()
+    commit_gap_max_s = 0.0
+    start = last_commit_at = time.monotonic()
     # Limit the window for short files, or all lines might commit before the leader is killed.
-    in_flight = max(min(_IN_FLIGHT_MAX, total // _IN_FLIGHT_DIVISOR), 1)
+    in_flight = max(min(_IN_FLIGHT_MAX, total // 8), 1)
     with client.request_updates(lines, in_flight, timeout=_STEP_TIMEOUT_S) as committed:
         for index in committed:
-            interruption.check()
+            signals.check()
             indexes.append(index)
             reporter.progress(len(indexes), total)
-            last, before = time.monotonic(), last
+            last_commit_at, previous_commit_at = time.monotonic(), last_commit_at
             # Use the client's cached leader, because a request would queue behind the pending updates.
             leader = ids.get(client.leader_url or "", killed)
             if len(indexes) == half:
@@ -163,9 +163,9 @@ def _append_with_failover(
                 new_leader = leader
                 reporter.message(f"{new_leader} is the new leader")
             if half < len(indexes) <= max(total * 3 // 4, half + 1):
-                pause_s = max(pause_s, last - before)
+                commit_gap_max_s = max(commit_gap_max_s, last_commit_at - previous_commit_at)
             if len(indexes) == max(total * 3 // 4, half + 1):
-                reporter.message(f"failover paused commits for {pause_s:.3f} s")
+                reporter.message(f"longest gap between commits after the kill: {commit_gap_max_s:.3f} s")
                 cluster.launch(killed)
                 reporter.message(f"restarted {killed}")
     rate = total / (time.monotonic() - start)
@@ -175,7 +175,7 @@ def _append_with_failover(
         "firstLeader": killed,
         "secondLeader": new_leader or find_leader(killed),
         "updatesPerSecond": round(rate, 1),
-        "secondsWithoutLeader": round(pause_s, 3),
+        "longestCommitGapSeconds": round(commit_gap_max_s, 3),
     }
 
 
@@ -190,8 +190,8 @@ def _read_log(directory: Path) -> Iterator[LogEntry]:
             yield from batch
 
 
-def difference(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes: Sequence[int]) -> str | None:
-    """Return the first difference between the updates in ``entries`` and the ``lines`` at ``indexes``, or None."""
+def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes: Sequence[int]) -> str | None:
+    """Describe the first update in ``entries`` that does not match ``lines`` and ``indexes``, or return None."""
     expected = list(zip(indexes, lines, strict=True))
     written = [(entry.index, entry.data) for entry in entries if entry.is_state]
     for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), 1):
@@ -208,14 +208,14 @@ class _Cluster:
     Methods raise DemoError if a peer exits unexpectedly or a step times out.
     """
 
-    def __init__(self, directory: Path, interruption: Interruption) -> None:
+    def __init__(self, directory: Path, signals: SignalGuard) -> None:
         self.secret = secrets.token_hex(8)
         self._directory = directory
-        self._interruption = interruption
+        self._signals = signals
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         ports = _free_ports(2 * len(_IDS))
         self.urls = {peer_id: f"tcp://{_HOST}:{ports.pop()}" for peer_id in _IDS}
-        peers = [{"id": each, "url": url, "pub": f"tcp://{_HOST}:{ports.pop()}"} for each, url in self.urls.items()]
+        peers = [{"id": name, "url": url, "pub": f"tcp://{_HOST}:{ports.pop()}"} for name, url in self.urls.items()]
         data = {"path": str(directory), "appendIdToPath": True}
         self._config = directory / "zmqraft.json"
         self._config.write_text(json.dumps({"raft": {"secret": self.secret, "peers": peers, "data": data}}, indent=2))
@@ -268,7 +268,7 @@ class _Cluster:
                 raise self._exit_error(peer_id)
             return probe()
 
-        self._interruption.wait_for(check, f"peer {peer_id} {failure}")
+        self._signals.wait_for(check, f"peer {peer_id} {failure}")
 
     def _exit_error(self, peer_id: str) -> DemoError:
         text = " ".join(self._file(peer_id, "err").read_text(errors="replace").split())[-500:]
@@ -288,7 +288,7 @@ class _Cluster:
             if process.poll() is not None:
                 raise self._exit_error(peer_id)
             process.terminate()
-        self._interruption.wait_for(
+        self._signals.wait_for(
             lambda: all(process.poll() is not None for process in processes.values()), "the peers did not stop"
         )
         for peer_id, process in processes.items():
@@ -306,20 +306,20 @@ def _free_ports(count: int) -> list[int]:
     return list(ports)
 
 
-class Interruption:
+class SignalGuard:
     """Defers SIGINT and SIGTERM to safe points. Use as a context manager in the main thread.
 
-    Code that waits must call `check` regularly. A KeyboardInterrupt would be simpler, but could be raised while a
-    subprocess is being spawned, and leak it.
+    Code that waits must call `check` regularly. A KeyboardInterrupt would be simpler, but would leak a subprocess if
+    raised during the spawn.
     """
 
     def __init__(self) -> None:
-        self._requested = False
-        self._before: dict[signal.Signals, Any] = {}
+        self._is_interrupted = False
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def check(self) -> None:
         """Raise click.Abort if a signal has arrived."""
-        if self._requested:
+        if self._is_interrupted:
             raise click.Abort
 
     def wait_for(self, probe: Callable[[], _Result | None], failure: str, timeout: float = _STEP_TIMEOUT_S) -> _Result:
@@ -332,16 +332,16 @@ class Interruption:
             time.sleep(_POLL_INTERVAL_S)
         return result
 
-    def _request(self, number: int, frame: FrameType | None) -> None:
-        self._requested = True
+    def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
+        self._is_interrupted = True
 
-    def __enter__(self) -> Interruption:
-        self._before = {number: signal.signal(number, self._request) for number in (signal.SIGINT, signal.SIGTERM)}
+    def __enter__(self) -> SignalGuard:
+        self._previous_handlers = {signum: signal.signal(signum, self._handle_signal) for signum in _SIGNALS}
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number, before in self._before.items():
-            signal.signal(number, before)
+        for signum, handler in self._previous_handlers.items():
+            signal.signal(signum, handler)
 
 
 class Reporter:

@@ -46,7 +46,7 @@ def append(cluster: ClusterAddress, data: str | None, chomp: bool, request_id: b
     and 'zmqraft log read' reproduces the input.
     """
     if data == "":
-        raise click.UsageError("DATA is empty, but an entry needs at least one byte")
+        raise click.UsageError("DATA must not be empty")
     if request_id is not None and data is None:
         raise click.UsageError("--request-id identifies a single entry, so it requires DATA")
     output = Output()
@@ -68,9 +68,7 @@ def _read_stdin(chomp: bool) -> Iterator[bytes]:
     for number, line in enumerate(open(sys.stdin.fileno(), "rb", closefd=False), 1):  # noqa: SIM115
         data = line.removesuffix(b"\n") if chomp else line
         if not data:
-            raise click.ClickException(
-                f"line {number} is empty, but an entry needs at least one byte; remove the line, or omit --chomp"
-            )
+            raise click.ClickException(f"line {number} is empty; remove the line, or omit --chomp")
         yield data
 
 
@@ -81,7 +79,7 @@ def _append(
 
     A separate thread submits them, so that a result is never delayed by the next line, which may never arrive.
     """
-    # An exception reports a failure of that thread, and None the end of the input.
+    # An exception means that the submitter thread failed. None marks the end of the input.
     pending: queue.Queue[tuple[bytes, Future[int]] | Exception | None] = queue.Queue(_IN_FLIGHT_MAX)
 
     def submit() -> None:
@@ -132,7 +130,7 @@ def read(cluster: ClusterAddress, first: int, count: int | None, **formatting: A
 @log.command()
 @_read_options
 def follow(cluster: ClusterAddress, first: int, count: int | None, **formatting: Any) -> None:
-    """Print the committed entries, then wait for new ones."""
+    """Print the committed entries, then wait for new entries."""
     printer = _EntryPrinter(**formatting)
     with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, **cluster.credentials) as entries:
         # Fail if the cluster is unreachable at the start. Later outages only delay the subscriber.

@@ -20,9 +20,9 @@ from zmqraft.server.config.loading import NAMESPACE_DEFAULT, load_for_clients, l
 from zmqraft.server.config.settings import PeerAddress
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
-#: Searched for in the working directory if no file is given.
+#: Default configuration file names, looked up in the working directory.
 _CONFIG_FILE_NAMES = tuple(f"zmqraft.{suffix}" for suffix in ("yaml", "yml", "json", "hjson", "toml"))
-#: Written by ``zmqraft init``, and used if none of those exists.
+#: The file that ``zmqraft init`` writes. Used if none of `_CONFIG_FILE_NAMES` exists.
 INIT_FILE_NAME = "cluster.yaml"
 
 
@@ -77,7 +77,7 @@ class ClusterAddress:
     keys: str | None = None
     #: Path and top-level key of the configuration file, if one is used.
     config: tuple[str, str] | None = None
-    #: The peers listed in that file.
+    #: The peers listed in the configuration file.
     configured_peers: tuple[PeerAddress, ...] = ()
 
     @property
@@ -219,7 +219,7 @@ def find_config_file(directory: Path) -> Path | None:
 
 
 def _check_owner(path: Path) -> Path:
-    """Reject an implicitly chosen file of another user, because it could direct the secret to that user's host."""
+    """Reject a default file that another user owns, because it could send the secret to that user's host."""
     if hasattr(os, "geteuid") and path.stat().st_uid not in (0, os.geteuid()):
         raise ConfigurationError(f"{path} belongs to another user; to use it anyway, pass it with -c")
     return path

@@ -19,7 +19,7 @@ import msgpack
 import zmqraft
 from zmqraft._accel import EXTENSIONS, PURE_REASON
 
-#: The standard attributes of a log record. Any others come from ``extra`` and become JSON fields.
+#: The standard attributes of a log record. Other attributes come from ``extra`` and become JSON fields.
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _TABLE_WIDTH_MAX = 10_000
 _DEPTH_MAX = 100

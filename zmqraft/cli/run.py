@@ -111,7 +111,7 @@ def _notify_systemd(message: bytes) -> None:
 def _watchdog(get_peer: Callable[[], ZmqRaft | None]) -> Iterator[None]:
     """Send keep-alives to the systemd watchdog, if enabled, while the peer is responsive.
 
-    They are also sent while ``get_peer`` returns None, because a start or a wait for disk space may take long.
+    Keep-alives continue while ``get_peer`` returns None, because startup or a wait for disk space can be slow.
     """
     timeout_us = os.environ.get("WATCHDOG_USEC", "")
     if not timeout_us.isdecimal() or int(timeout_us) == 0:
@@ -174,7 +174,7 @@ class _Supervisor:
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def stop(self, number: int, frame: types.FrameType | None) -> None:
-        """Handle a signal. A second one of the same kind kills the process."""
+        """Handle a signal. A second signal of the same kind kills the process."""
         signal.signal(number, signal.SIG_DFL)
         self.is_stopping = True
         self._wake.put(None)

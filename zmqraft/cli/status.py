@@ -34,10 +34,10 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
     responses |= _query([url for url in members if url not in responses], cluster)
     # The file may still list peers that were removed and stopped.
     removed = set(cluster.configured_urls.values()) - set(members) if members else set()
-    responses = {url: each for url, each in responses.items() if each.log is not None or url not in removed}
+    responses = {url: reply for url, reply in responses.items() if reply.log is not None or url not in removed}
     # While encryption is being enabled, members have URLs that are not in the cluster configuration yet.
     ids = {peer.url: peer.id for peer in cluster.configured_peers} | members
-    # A peer that has moved is shown at its old address only until the new one responds.
+    # A peer that has moved is shown at its old address only until the new address responds.
     urls = {ids.get(url, url): url for url in sorted(responses, key=lambda url: responses[url].log is not None)}
     peers = sorted((ids.get(url, "?"), url, responses[url]) for url in urls.values())
     output = Output()
@@ -81,8 +81,8 @@ def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerRespon
 
 def _member_ids(responses: Iterable[PeerResponse]) -> dict[str, str]:
     """Map URLs to peer IDs. If the peers disagree, the leader wins, then the peer with the highest term."""
-    views = [(each.log.is_leader, each.log.term, each.config.peers) for each in responses if each.log and each.config]
-    return {url: peer_id for _, _, peers in sorted(views) for peer_id, url in peers}
+    reports = [(peer.log.is_leader, peer.log.term, peer.config.peers) for peer in responses if peer.log and peer.config]
+    return {url: peer_id for _, _, peers in sorted(reports) for peer_id, url in peers}
 
 
 def _cells(response: PeerResponse) -> tuple[str, ...]:

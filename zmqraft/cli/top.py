@@ -36,9 +36,9 @@ with contextlib.suppress(ImportError):
 _COLUMNS = ("id", "url", "state", "term", "applied", "lag", "commits/s", "sync", "round trip", "free disk")
 _NUMBERS_FROM = 3
 _MEMBERS_TIMEOUT_S = IdleTimeout(1.0)
-#: Rates need two samples.
+#: Number of polls before the table is printed once. Rates need two samples.
 _ROUNDS = 2
-#: Longer details, such as histograms, would fill the terminal.
+#: Maximum length of a detail, in characters. Longer values, such as histograms, would fill the terminal.
 _DETAIL_SIZE_MAX = 50
 _HELP = "q quit   p pause   s sort by the next column   i inspect the next peer"
 
@@ -64,8 +64,9 @@ class _Member:
     url: str
     status: Mapping[str, Any] | None = None
     error: str = ""
-    #: Commits per second, and the mean sync duration in seconds, since the previous sample.
+    #: Commits per second since the previous sample.
     commits: float | None = None
+    #: Mean sync duration since the previous sample, in seconds.
     sync: float | None = None
     updated_at: float = 0.0
 
@@ -73,11 +74,11 @@ class _Member:
         self.error = response.get("error", "")
         if "status" not in response:
             return
-        before, status = self.status, response["status"]
-        if before is not None:
-            self.commits = (status["commitIndex"] - before["commitIndex"]) / (now - self.updated_at)
-            if "syncSeconds" in status and "syncSeconds" in before:
-                new, old = status["syncSeconds"], before["syncSeconds"]
+        previous, status = self.status, response["status"]
+        if previous is not None:
+            self.commits = (status["commitIndex"] - previous["commitIndex"]) / (now - self.updated_at)
+            if "syncSeconds" in status and "syncSeconds" in previous:
+                new, old = status["syncSeconds"], previous["syncSeconds"]
                 count = sum(new["counts"]) - sum(old["counts"])
                 self.sync = (new["sum"] - old["sum"]) / count if count > 0 else None
         self.status, self.updated_at = status, now
@@ -105,16 +106,16 @@ class _Dashboard:
 
     def _leader(self) -> tuple[str, Mapping[str, Any]] | None:
         leaders = [
-            (each.status["currentTerm"], peer_id, each.status)
-            for peer_id, each in self.members.items()
-            if each.status is not None and not each.error and each.status["state"] == "Leader"
+            (member.status["currentTerm"], peer_id, member.status)
+            for peer_id, member in self.members.items()
+            if member.status is not None and not member.error and member.status["state"] == "Leader"
         ]
         return max(leaders, key=lambda leader: leader[:2])[1:] if leaders else None
 
     def title(self) -> str:
         """Return the leader and the number of responsive peers."""
         leader = self._leader()
-        up = sum(each.status is not None and not each.error for each in self.members.values())
+        up = sum(member.status is not None and not member.error for member in self.members.values())
         text = "no leader" if leader is None else f"leader: {leader[0]} (term {leader[1]['currentTerm']})"
         return f"{text}; {up} of {len(self.members)} peers up"
 
@@ -158,7 +159,7 @@ class _Dashboard:
         self.sorted_by = (self.sorted_by + 1) % len(_COLUMNS)
 
     def inspect_next(self) -> None:
-        """Show the details of the next peer, or hide them after the last one."""
+        """Show the details of the next peer, or hide the details after the last peer."""
         ids = [None, *sorted(self.members)]
         self.inspected = ids[(ids.index(self.inspected) + 1) % len(ids)] if self.inspected in ids else None
 
@@ -255,14 +256,14 @@ async def _show(cluster: ClusterAddress) -> int:
     dashboard, keys = _Dashboard(), asyncio.Queue[str]()
     asyncio.get_running_loop().add_reader(0, lambda: keys.put_nowait(os.read(0, 1).decode(errors="replace") or "q"))
     with _cbreak_mode(), Live(screen=True, auto_refresh=False) as live:
-        watching = asyncio.ensure_future(_follow(cluster, dashboard, live))
+        watcher = asyncio.ensure_future(_follow(cluster, dashboard, live))
         try:
             while True:
-                pressed = asyncio.ensure_future(keys.get())
-                await asyncio.wait([pressed, watching], return_when=asyncio.FIRST_COMPLETED)
-                if watching.done():
-                    watching.result()
-                key = await pressed
+                key_press = asyncio.ensure_future(keys.get())
+                await asyncio.wait([key_press, watcher], return_when=asyncio.FIRST_COMPLETED)
+                if watcher.done():
+                    watcher.result()
+                key = await key_press
                 if key in ("q", "\x1b"):
                     return 0
                 if key in ("p", " "):
@@ -273,8 +274,8 @@ async def _show(cluster: ClusterAddress) -> int:
                     dashboard.inspect_next()
                 live.update(dashboard.render(), refresh=True)
         finally:
-            watching.cancel()
-            await asyncio.wait([watching])
+            watcher.cancel()
+            await asyncio.wait([watcher])
 
 
 async def _follow(cluster: ClusterAddress, dashboard: _Dashboard, live: Live) -> None:
@@ -288,9 +289,9 @@ async def _follow(cluster: ClusterAddress, dashboard: _Dashboard, live: Live) ->
 @contextlib.contextmanager
 def _cbreak_mode() -> Iterator[None]:
     """Read keys unbuffered and without echo."""
-    before = termios.tcgetattr(0)
+    previous = termios.tcgetattr(0)
     tty.setcbreak(0)
     try:
         yield
     finally:
-        termios.tcsetattr(0, termios.TCSADRAIN, before)
+        termios.tcsetattr(0, termios.TCSADRAIN, previous)

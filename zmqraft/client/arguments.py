@@ -28,27 +28,27 @@ class ClientOptions:
     You can pass each field to a client as a keyword argument, or share one instance between several clients.
 
     Attributes:
-        secret: The cluster secret. Peers ignore requests with a different one. A string is encoded as UTF-8.
+        secret: The cluster secret. Peers ignore requests with a wrong secret. A string is encoded as UTF-8.
         keys: The path of this process's key file, for a cluster that requires encryption; see ``zmqraft keys new``.
             Each URL must then include its peer's public key: ``host:port?key=...``.
         timeout: The default time limit of a request, including all retries. None means no limit.
-        rpc_timeout: How long to wait for one peer's reply before searching for the leader (or reconnecting, in a
-            single-peer client) and retrying all pending requests. After a fifth of this time, the client starts polling
-            the other peers, and fails over as soon as one reports a new leader.
-        election_grace_delay: How long to wait before probing all peers again when there is no leader.
-        heartbeat_interval: How often to request the configuration from the leader, so that an idle client notices
-            changes. With 0, the client does so every 10 seconds, and only while it is already connected.
-        broadcast_timeout: How long a subscriber waits for a broadcast before searching for the leader again. Leaders
+        rpc_timeout: The timeout for one peer's reply. When it expires, the client searches for the leader (a
+            single-peer client reconnects) and retries all pending requests. After a fifth of this time, the client
+            starts polling the other peers, and fails over as soon as a peer reports a new leader.
+        election_grace_delay: The delay before all peers are probed again if no leader was found.
+        heartbeat_interval: The interval between configuration requests to the leader, which keep an idle client up to
+            date. With 0, the interval is 10 seconds, and requests are sent only while the client is already connected.
+        broadcast_timeout: The idle timeout after which a subscriber searches for the leader again. Leaders
             publish a heartbeat every 0.5 seconds.
         in_flight_max: The maximum number of updates in flight; further updates wait. Saturating a leader takes
-            thousands.
+            thousands of updates.
         in_flight_size_max: The maximum total size of the updates in flight. Allow for several of your largest updates.
         data_size_max: The maximum size of one update. Peers ignore updates above their ``max_log_entry_data_size``
             setting, which has the same default.
         frame_size_max: The maximum size of a received frame. A peer that exceeds it is disconnected. Allow for several
             of the largest log entries.
-        buffer_size_max: How much a subscriber buffers for a slow consumer. It may use the same amount again for entries
-            beyond a gap.
+        buffer_size_max: The maximum size of a subscriber's buffer for a slow consumer. Entries beyond a gap have a
+            second buffer of the same size.
         socket_options: ZeroMQ options for every socket, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
         context: The ZeroMQ context. Defaults to ``zmq.Context.instance()``.
 

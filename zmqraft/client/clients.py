@@ -66,8 +66,8 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
     """An iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
     It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover. If
-    the requested entries have been compacted, it first yields the snapshot as `SnapshotChunk` objects. It ends with the
-    entry that was last applied when the request arrived.
+    the requested entries have been compacted, it first yields the snapshot as `SnapshotChunk` objects. It ends at the
+    last applied index at the time of the request.
 
     Only one thread may iterate, but any thread may call `close`. If you may stop before the end, use a ``with`` block
     or call `close`. The following errors are raised during iteration.
@@ -179,7 +179,16 @@ class BlockingClient(ClientBase):
         return self._result(self.submit_message(message_type, *frames, timeout=timeout))
 
     def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
-        """Send a message like `request_message`, but return a future of the reply instead of blocking."""
+        """Send a message like `request_message`, but without blocking.
+
+        Args:
+            message_type: The message type. One-byte types are reserved for the protocol.
+            *frames: The payload.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            A future of the reply's frames. It fails with the errors of `request_message`.
+        """
         return cast("Future[list[bytes]]", self._send(MessageRequest(self._secret, message_type, frames), timeout))
 
     def _call(self, request: Request, timeout: float | None) -> Any:
@@ -285,8 +294,8 @@ class RaftRequests(BlockingClient):
         are retried in order, with the same ids.
 
         If an update fails (see `request_update`) or ``updates`` raises, the iterator stops sending, yields the indexes
-        of all earlier updates, and then raises the error. Later updates that were already sent may still be committed,
-        as they may if you close the iterator early. Pass your own request ids to retry them safely.
+        of all earlier updates, and then raises the error. Later updates that were already sent may still be committed.
+        The same applies if you close the iterator early. Pass your own request ids to make retries safe.
 
         Args:
             updates: Payloads, or ``(request_id, payload)`` pairs.
@@ -311,7 +320,7 @@ class RaftRequests(BlockingClient):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the log, up to the entry that is last applied when the request arrives.
+        """Read the log, up to the last applied index at the time of the request.
 
         If the entries after ``previous_index`` have been compacted, the stream starts with the snapshot.
 
@@ -342,7 +351,7 @@ class RaftRequests(BlockingClient):
             timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
 
         Returns:
-            An index such that state applied up to it reflects every entry committed before this call.
+            An index at or after every entry committed before this call. Apply the log up to it, then read.
 
         Raises:
             NotSupportedError: The leader runs zmq-raft.
@@ -353,7 +362,14 @@ class RaftRequests(BlockingClient):
         return cast(int, self._call(ReadIndexRequest(), timeout))
 
     def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
-        """Request a read index like `read_index`, but return a future instead of blocking."""
+        """Request a read index like `read_index`, but without blocking.
+
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            A future of the read index. It fails with the errors of `read_index`.
+        """
         return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
 
     def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
@@ -372,7 +388,14 @@ class RaftRequests(BlockingClient):
         return self._result(self.submit_config(timeout=timeout))
 
     def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
-        """Request the configuration like `request_config`, but return a future instead of blocking."""
+        """Request the configuration like `request_config`, but without blocking.
+
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            A future of the `ClusterInfo`. It fails with the errors of `request_config`.
+        """
         return cast("Future[ClusterInfo]", self._send(ClusterInfoRequest(self._secret), timeout))
 
     def request_log_info(self, *, timeout: float | None = None) -> LogInfo:
@@ -532,7 +555,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         """Return the next entry or snapshot chunk.
 
         Args:
-            timeout: How long to wait in seconds, or None to wait indefinitely.
+            timeout: The time limit in seconds, or None for no limit.
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
@@ -542,18 +565,27 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         return self._reader.next_entry() or run(self._reader.entry(timeout))
 
     def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
-        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it."""
+        """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
+
+        Args:
+            timeout: The time limit in seconds, or None for no limit.
+
+        Raises:
+            RequestTimeoutError: Nothing arrived within the timeout.
+            CompactedError: This is a consumer, and entries that it has not read were compacted.
+            ClosedError: The subscriber is closed.
+        """
         return run(self._reader.batch(timeout))
 
     def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
         """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
-        return iterate(lambda: self._unless_closed(self._reader.batch()))
+        return iterate(lambda: self._read_or_stop(self._reader.batch()))
 
     def __iter__(self) -> Iterator[LogEntry | SnapshotChunk]:
         return self
 
     def __next__(self) -> LogEntry | SnapshotChunk:
-        return self._reader.next_entry() or next_item(self._unless_closed(self._reader.entry()))
+        return self._reader.next_entry() or next_item(self._read_or_stop(self._reader.entry()))
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
@@ -583,7 +615,7 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
         """Return the next message, as ``(term, last_applied, entries)``.
 
         Args:
-            timeout: How long to wait in seconds, or None to wait indefinitely.
+            timeout: The time limit in seconds, or None for no limit.
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
@@ -595,4 +627,4 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
         return self
 
     def __next__(self) -> Broadcast:
-        return next_item(self._unless_closed(self._queue.get()))
+        return next_item(self._read_or_stop(self._queue.get()))

@@ -32,9 +32,9 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of viewers per event stream. Each holds a file descriptor of the application.
 _VIEWERS_MAX: Final = 32
-#: A viewer that is this many events behind drops further events.
+#: Maximum number of queued events per viewer. Further events are dropped.
 _BACKLOG_MAX: Final = 64
-#: Maximum number of concurrent lookups of the URL of another monitor. Each needs a ZeroMQ socket.
+#: Maximum number of concurrent lookups of other monitors' URLs. Each needs a ZeroMQ socket.
 _LOOKUPS_MAX: Final = 8
 #: The fields of the status that zmq-raft's monitor shows. Any web origin can read them.
 _PUBLIC_FIELDS: Final = {
@@ -47,7 +47,7 @@ _PUBLIC_FIELDS: Final = {
     "lastIndex",
     "snapshot",
 }
-#: The fields that the dashboard shows. It has no login, so it gets no others.
+#: The fields that the dashboard shows. Other fields are withheld, because the dashboard has no authentication.
 _DASHBOARD_FIELDS: Final = _PUBLIC_FIELDS | {
     "compactionWaitsFor",
     "consumers",
@@ -69,8 +69,8 @@ def monitor(peer: AnyPeer) -> Starlette:
     """Create a read-only ASGI application with the dashboard, metrics and health checks of a peer.
 
     ``/`` is a dashboard of all members, ``/metrics`` is the Prometheus endpoint, and ``/livez`` and ``/readyz`` are the
-    liveness and readiness probes. There is no authentication. The peer need not be running yet, so this works at module
-    level::
+    liveness and readiness probes. No endpoint is authenticated. The peer need not be running yet, so this works at
+    module level::
 
         app = FastAPI(lifespan=peer.lifespan)
         app.mount("/raft", monitor(peer))
@@ -109,7 +109,7 @@ def _dashboard(request: Request) -> Response:
 
 
 class _EventStream:
-    """An ASGI endpoint for server-sent events. All viewers share one producer, which runs only while there are any."""
+    """An ASGI endpoint for server-sent events. All viewers share one producer, which stops with the last viewer."""
 
     def __init__(self, produce: Callable[[], AsyncIterator[str]], *, cross_origin: bool = False) -> None:
         self._produce = produce
@@ -166,11 +166,11 @@ async def _cluster(source: Source) -> AsyncIterator[str]:
 
 def _for_dashboard(status: dict[str, Any]) -> dict[str, Any]:
     """Return a status without client addresses, and without error messages, which may quote application data."""
-    shown = {name: value for name, value in status.items() if name in _DASHBOARD_FIELDS}
-    shown["connections"] = sum(status.get("connections", {}).values())
+    visible = {name: value for name, value in status.items() if name in _DASHBOARD_FIELDS}
+    visible["connections"] = sum(status.get("connections", {}).values())
     if objects := status.get("objects"):
-        shown["objects"] = {"commands": sum(objects["commands"].values()), "failed": bool(objects["failure"])}
-    return shown
+        visible["objects"] = {"commands": sum(objects["commands"].values()), "failed": bool(objects["failure"])}
+    return visible
 
 
 async def _peer_status(source: Source) -> AsyncIterator[str]:

@@ -67,18 +67,18 @@ def merge_leader_changes(changes: Mapping[str, Changes]) -> list[tuple[float, st
     Returns:
         The latest changes as (Unix time, event, reason), newest first.
     """
-    found: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
+    merged: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
     for peer_id, history in changes.items():
         was_leader = False
         for leader_id, term, seconds, reason in history:
             is_self = leader_id == peer_id
             if leader_id is not None:
                 change = (not is_self, seconds, f"{leader_id} became leader in term {term}", reason)
-                found[term, True] = min(change, found.get((term, True), change))
+                merged[term, True] = min(change, merged.get((term, True), change))
             elif was_leader:
-                found[term, False] = (False, seconds, f"{peer_id} stepped down", reason)
+                merged[term, False] = (False, seconds, f"{peer_id} stepped down", reason)
             was_leader = is_self
-    return sorted((change[1:] for change in found.values()), reverse=True)[:_CHANGES_MAX]
+    return sorted((change[1:] for change in merged.values()), reverse=True)[:_CHANGES_MAX]
 
 
 async def _poll(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:

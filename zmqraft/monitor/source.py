@@ -25,9 +25,9 @@ __all__ = ["AnyPeer", "Source"]
 
 AnyPeer = PeerBase | Node | ZmqRaft | zmqraft.asyncio.ZmqRaft
 
-#: Shorter than the default probe and scrape timeouts of Kubernetes and Prometheus.
+#: Status timeout, in seconds. Shorter than the default probe and scrape timeouts of Kubernetes and Prometheus.
 _TIMEOUT_S: Final = 0.8
-#: The liveness check fails once the peer's loop has stalled for this long.
+#: Stall time of the peer's loop after which the liveness check fails, in seconds.
 _STALL_TIMEOUT_S: Final = 10.0
 
 
@@ -79,7 +79,7 @@ class Source:
         )
 
     def members(self) -> dict[str, str]:
-        """Return the URLs of the members and of this peer, by ID. Uses the last known ones if it is unresponsive."""
+        """Return the URLs of the members and of this peer, by ID. Uses cached URLs if the peer is unresponsive."""
         node, link = self._parts()
         try:
             status = self.status()
@@ -97,7 +97,7 @@ class Source:
         return self._members
 
     def status(self) -> dict[str, Any]:
-        """Fetch the status. A standby worker requests it from the worker that runs the peer.
+        """Fetch the status. If another process on this host runs the peer, request the status from that process.
 
         Returns:
             The fields in docs/monitoring.md, "Status".

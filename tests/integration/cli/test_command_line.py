@@ -63,7 +63,7 @@ def test_command_does_not_import_server_runtime(command: str) -> None:
         (["log", "append", "--request-id", "x", "y"], "--request-id: not a request id: 'x'"),
         (["run"], "no configuration file: pass one with -c"),
         (["run", "--port", "1"], "(see zmqraft run --help)"),
-        (["log", "append", ""], "DATA is empty"),
+        (["log", "append", ""], "DATA must not be empty"),
         (["log", "append", "-u", "ipc://x", "y"], "--url: invalid url 'ipc://x'"),
         (["log", "append", "-c", "/nowhere.yaml", "y"], "/nowhere.yaml: No such file or directory"),
         (["log", "read", "--json", "--raw"], "--json and --raw cannot be combined"),

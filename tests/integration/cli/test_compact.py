@@ -87,7 +87,7 @@ def test_single_peer(tmp_path: Path, machine: str) -> None:
     assert files_of(tmp_path) == files
     result = run_command("data", "compact", "-c", config, "--prune", "a")
     assert (result.returncode, result.stdout.decode().split()) == (0, files[:2])
-    assert b"nothing to compact: there is a snapshot up to index 20" in result.stderr
+    assert b"nothing to compact: found a snapshot up to index 20" in result.stderr
     assert files_of(tmp_path) == files[2:]
     settings = load_settings(config, id="a")
     with build_peer(settings) as peer:

@@ -66,7 +66,9 @@ def test_quorum_loss_names_missing_members(survivor: Path) -> None:
         expected = f"cannot accept writes: 1 of 3 members available, 2 required; unavailable: b ({NO_RESPONSE}), c ("
         assert expected in info.stderr.decode()
         append = run_command("log", "append", "-c", survivor, "data")
-        assert_fails_in_one_line(append, "zmqraft: there is no leader; no ", " from b, c. Timed out after 10 s: ")
+        assert_fails_in_one_line(
+            append, "zmqraft: the cluster has no leader; no ", " from b, c. Timed out after 10 s: "
+        )
 
 
 @pytest.mark.parametrize("answer", [b"", b"n\n"], ids=["eof", "no"])
@@ -74,7 +76,7 @@ def test_requires_confirmation(survivor: Path, answer: bytes) -> None:
     before = contents(survivor.parent)
     result = recover(survivor, "a", input=answer)
     assert (result.returncode, result.stdout) == (1, b"")
-    assert "zmqraft: not confirmed, so nothing was changed" in result.stderr.decode()
+    assert "zmqraft: not confirmed; nothing was changed" in result.stderr.decode()
     assert contents(survivor.parent) == before
 
 
@@ -90,7 +92,7 @@ def test_warns_about_data_loss(survivor: Path) -> None:
         "Entries that only the other peers had are lost, even if they were acknowledged.",
         "Some entries may never have been committed. From now on, they count as committed.",
         "Former members must never be restarted with their old data.",
-        "zmqraft: entry 6 of term 1003 has the new members. Start them with their data",
+        "zmqraft: entry 6 of term 1003 has the new members. Start the members with their data",
     ):
         assert line in stderr
     # Standard output names the copies. They equal the original files.

@@ -212,7 +212,7 @@ class TestOptions:
             ZmqRaftSubscriber("localhost", last_index=-1)
         with (
             ZmqRaftSubscriber("localhost") as subscriber,
-            pytest.raises(ConfigurationError, match="not a consumer"),
+            pytest.raises(ConfigurationError, match="created with consumer=NAME"),
         ):
             subscriber.done(1)
         with pytest.raises(ConfigurationError, match="one URL, not 2"):

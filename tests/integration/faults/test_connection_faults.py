@@ -300,7 +300,7 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
         stack.enter_context(build_peer(settings[0]))
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
-        text = "1 cannot reach 2, although both respond here: tcp://gone.test:1 has a host name that does not resolve"
+        text = "1 cannot reach 2, although both are up: tcp://gone.test:1 has a host name that does not resolve"
         wait_for(lambda: any(text in each.message for each in run_checks(probe_cluster(address))), "the finding")
 
 

@@ -258,7 +258,7 @@ def test_a_clock_that_is_30_days_ahead(cluster: AbusedCluster) -> None:
     """The leader refuses what this program writes, so the program cannot start. Its log says why."""
     cluster.program.kill("a")
     cluster.program.run("a", clock_ahead_s=30 * 86400)
-    wait_for(lambda: "the clock of this host or of the leader is wrong" in cluster.log(), "the reason")
+    wait_for(lambda: "check the clocks of this host and the leader" in cluster.log(), "the reason")
     cluster.program.kill("a")
     cluster.program.run("a")
     cluster.check_equal()

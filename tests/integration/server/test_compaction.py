@@ -182,7 +182,7 @@ def test_rejects_update_with_evicted_request_id(settings: Settings) -> None:
                 assert client.request_update(request_id, b"once") == 2
                 update(client, 50)
                 assert peer.compact().result(60.0) == peer.engine.log.first_index - 1 == 52
-            with pytest.raises(RequestExpiredError, match=r"is 1\d\d s old, so the leader may have forgotten whether"):
+            with pytest.raises(RequestExpiredError, match=r"is 1\d\d s old; check whether"):
                 client.request_update(request_id, b"once")
             assert machine.lines.count(b"once") == 1
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 import pytest
 
-from zmqraft.cli.demo import DemoError, Interruption, difference
+from zmqraft.cli.demo import DemoError, SignalGuard, first_mismatch
 from zmqraft.protocol import EntryType, LogEntry
 
 LINES = [b"one\n", b"\n", b"\n", b"four"]
@@ -35,15 +35,15 @@ def entries(data: Sequence[bytes] = LINES, indexes: Sequence[int] = INDEXES) -> 
     ids=["nothing", "one missing", "one twice", "order", "index", "bytes"],
 )
 def test_difference_reports_first_mismatch(written: list[LogEntry], reason: str) -> None:
-    assert difference(written, LINES, INDEXES) == reason
+    assert first_mismatch(written, LINES, INDEXES) == reason
 
 
 def test_signal_interrupts_wait() -> None:
-    with Interruption() as interruption:
-        interruption.check()
-        assert interruption.wait_for(lambda: "found", "nothing was found", timeout=0.0) == "found"
+    with SignalGuard() as signals:
+        signals.check()
+        assert signals.wait_for(lambda: "found", "nothing was found", timeout=0.0) == "found"
         with pytest.raises(DemoError, match="nothing was found within 0 s"):
-            interruption.wait_for(lambda: None, "nothing was found", timeout=0.0)
+            signals.wait_for(lambda: None, "nothing was found", timeout=0.0)
         os.kill(os.getpid(), signal.SIGTERM)
         with pytest.raises(click.Abort):
-            interruption.wait_for(lambda: None, "nothing was found", timeout=1e9)
+            signals.wait_for(lambda: None, "nothing was found", timeout=1e9)

@@ -350,7 +350,7 @@ class TestUpdates:
             driver.session.start(UpdateRequest(SECRET, new_request_id(), b"data", sink), driver.now)
         message = driver.session.next_frames()
         assert message is not None
-        driver.session.sent()
+        driver.session.mark_sent()
         driver.session.tick(driver.now + TIMEOUT_S / 2)
         driver.now += TIMEOUT_S / 2
         driver.session.receive([message[0], b"\x01", b"\x02"], driver.now)
@@ -497,9 +497,9 @@ class TestUnresponsiveLeader:
         driver.update()
         message = driver.read_one(b"=")
         driver.advance(0.2)
-        assert driver.session.others != ()
+        assert driver.session.poll_urls != ()
         driver.committed(message, 2)
-        assert driver.session.others == ()
+        assert driver.session.poll_urls == ()
         driver.advance(10)
         assert driver.session.next_time() is None
 
@@ -516,7 +516,7 @@ class TestUnresponsiveLeader:
         driver.update()
         driver.advance(0.2)
         for frames in ([], [b"\x01"], [b"\x01", b"\x01", b"\xa11", b"\xa1x"]):
-            driver.session.receive_hint(frames, driver.now)
+            driver.session.receive_poll_reply(frames, driver.now)
         assert driver.session.counters.malformed_replies == 3
 
     def test_follow_switches_leader(self) -> None:
@@ -548,7 +548,7 @@ class TestTimeouts:
         driver.advance(TIMEOUT_S)
         driver.advance(TIMEOUT_S)
         driver.advance(GRACE_S)
-        assert sink.result.problem == "there is no leader; no response from 2, 3"
+        assert sink.result.problem == "the cluster has no leader; no response from 2, 3"
 
     @pytest.mark.parametrize("ended_by", ["deadline", "cancel"])
     @pytest.mark.parametrize("follows_leader", [True, False])

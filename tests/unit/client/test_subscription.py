@@ -213,7 +213,7 @@ class TestRestoredCluster:
         harness.find_leader()
         probe = harness.read_one(b"%")
         harness.driver.reply(probe, Protocols.REQUEST_LOG_INFO, True, "1", 7, 1, 60, 60, last_index, 0, 0)
-        warnings = ["the log of the cluster ends at entry 99" in message for message in caplog.messages]
+        warnings = ["the cluster's log ends at entry 99" in message for message in caplog.messages]
         assert warnings == [True] * is_missing
         harness.publish(102, 101)
         assert harness.indexes == [101, 102]
@@ -383,10 +383,12 @@ class TestSplicer:
         last = 30
         for _ in range(60):
             first = rng.randint(1, last)
-            splicer.published(batch(first, rng.randint(first, min(first + 5, last))))
+            splicer.add_published(batch(first, rng.randint(first, min(first + 5, last))))
             if rng.random() < 0.5:
                 first = splicer.position + 1 - rng.randint(0, min(splicer.position, 2))
-                fetched = splicer.fetched(batch(first, min(first + rng.randint(0, 4), last))) if first <= last else None
+                fetched = (
+                    splicer.add_fetched(batch(first, min(first + rng.randint(0, 4), last))) if first <= last else None
+                )
                 out += [entry.index for entry in fetched] if isinstance(fetched, EntryBatch) else []
             while rng.random() < 0.8 and (taken := splicer.take()) is not None:
                 out += [entry.index for entry in taken]
@@ -397,7 +399,7 @@ class TestSplicer:
 
     def test_drops_fetched_entries_after_gap(self) -> None:
         splicer = Splicer(0, 1000)
-        assert splicer.fetched(batch(2, 3)) is None
+        assert splicer.add_fetched(batch(2, 3)) is None
         assert splicer.position == 0
 
 

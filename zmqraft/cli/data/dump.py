@@ -112,11 +112,11 @@ class _Dumper:
     def dump_log(self, files: list[DataFile], ranges: _Ranges) -> None:
         """Print the entries in the ranges."""
         with contextlib.ExitStack() as stack:
-            opened = [file for path in files if (file := self._open(path, stack)) is not None]
-            newest = newest_with_entries(opened)
+            index_files = [file for path in files if (file := self._open(path, stack)) is not None]
+            newest = newest_with_entries(index_files)
             for first, last in ranges:
                 found = False
-                for file in opened:
+                for file in index_files:
                     low, high = max(first, file.first_index), min(last, file.last_index)
                     if low <= high:
                         found = True
@@ -131,7 +131,7 @@ class _Dumper:
             self.report_error(str(error))
             return None
         stack.callback(file.close)
-        # A log can have many files, so keep this one closed and its table out of memory until it is read.
+        # A log can have many files, so release each file's descriptor and table until the file is read.
         file.release()
         if file.table_error is not None:
             self.report_error(str(file.table_error))
@@ -150,7 +150,7 @@ class _Dumper:
                 self.report_error(str(found))
             else:
                 for entry in found:
-                    # A slot is returned only for entries without checksums.
+                    # ``slot`` is None if the entries were verified against stored checksums.
                     self._write_entry(entry, slot is None)
         if torn_from <= last:
             notice(f"{file.path}: entries {torn_from} to {last} are torn; the peer discards them at its next start")

@@ -80,7 +80,7 @@ def inspect(path: str, as_json: bool) -> int:
     for record in (*summaries, *files):
         if as_json:
             output.json(record)
-        # A log can have many files, so the intact ones appear only in the table.
+        # A log can have many files, so intact files appear only in the table.
         elif not (log_files and record["kind"] == Kind.INDEX.value) or "error" in record:
             output.line(f"{record['path']}: {record['kind']}")
             for name, value in record.items():
@@ -162,8 +162,8 @@ def _report_record(report: FileReport) -> dict[str, Any]:
         "state": "ok" if report.severity is None else report.severity.value,
         **report.values,
         "findings": [
-            {"severity": each.severity.value, "offset": each.offset, "index": each.index, "text": each.text}
-            for each in report.findings
+            {"severity": finding.severity.value, "offset": finding.offset, "index": finding.index, "text": finding.text}
+            for finding in report.findings
         ],
     }
 

@@ -55,7 +55,7 @@ def compact(settings: Settings, state_machine: str | None, index: int | None, fo
     output = Output()
     for file in result.removable_files:
         output.line(file)
-    outcome = "wrote a snapshot" if result.is_new else "nothing to compact: there is a snapshot"
+    outcome = "wrote a snapshot" if result.is_new else "nothing to compact: found a snapshot"
     notice(f"{outcome} up to index {result.index}, term {result.term}, {result.size} bytes")
     if result.removable_files:
         outcome = "deleted index files" if prune else "index files that --prune would delete"
@@ -78,8 +78,8 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
     This is a last resort for when a majority of the members is permanently lost. Entries that only the lost peers had
     are gone, even if they were acknowledged.
 
-    If several peers survive, choose the one whose log has the highest last term, then the longest log. Never restart
-    the others with their old data. Once running, this peer adds the configured peers that start with empty directories.
+    If several peers survive, choose the peer with the highest last term, then the longest log. Never restart the other
+    peers with their old data. Once running, this peer adds the configured peers that start with empty directories.
 
     Also repairs a snapshot that rejects all request IDs because it was taken while the clocks were ahead.
 
@@ -89,7 +89,7 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
 
     recovery = recover_offline(settings, parse_peers(peers) if peers else None, lambda plan: _confirm(plan, yes))
     if recovery is None:
-        raise RequestError("not confirmed, so nothing was changed; use --yes to skip the prompt")
+        raise RequestError("not confirmed; nothing was changed. Use --yes to skip the prompt")
     output = Output()
     if as_json:
         copies = [{"path": path, "copy": copy} for path, copy in recovery.copies]
@@ -99,8 +99,8 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
             output.line(copy)
     if recovery.is_new:
         notice(
-            f"entry {recovery.index} of term {recovery.term} has the new members. Start them with their data, and "
-            "all other peers without. Configured peers rejoin automatically, unless they were ever removed"
+            f"entry {recovery.index} of term {recovery.term} has the new members. Start the members with their data, "
+            "and other peers with empty directories. Configured peers rejoin unless they were ever removed"
         )
     else:
         notice("nothing to change: these are already the members")
@@ -153,8 +153,8 @@ def skip(data_dir: str, indexes: tuple[int, ...]) -> None:
     """Make the state machine of a stopped peer skip entries.
 
     Use this if an entry crashes the state machine on every peer; the peers log its index. Stop all peers, run this for
-    each data directory, and restart them. A peer that does not skip the entry diverges from the others. So does a peer
-    that is added later and receives the entry from the log instead of a snapshot.
+    each data directory, and restart them. A peer that does not skip the entry diverges from the cluster. This includes
+    a peer that is added later and receives the entry from the log instead of a snapshot.
 
     The state machine restarts from the last snapshot and receives an empty entry instead. The entry stays in the log,
     visible to clients. To undo this before the restart, delete skipped.json in DATA_DIR.

@@ -1,4 +1,4 @@
-"""``zmqraft doctor``: diagnose a cluster. `probe` collects its state, and `checks` turns that into findings."""
+"""``zmqraft doctor``: diagnose a cluster. `probe` collects the state, and `checks` derives findings from it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import check_private
 
 _STATUS_UNAVAILABLE = 3
-#: Delay before a second probe confirms findings that may be transient.
+#: Delay before the second probe, which confirms transient findings, in seconds.
 _RECHECK_DELAY_S = 2.0
 
 
@@ -34,13 +34,13 @@ def doctor(cluster: ClusterAddress, as_json: bool) -> int:
     summary, findings = _diagnose(cluster)
     output = Output()
     if as_json:
-        for each in findings:
-            output.json({"problem": each.kind, "peers": each.peers, "message": each.message, "remedy": each.remedy})
+        for item in findings:
+            output.json({"problem": item.kind, "peers": item.peers, "message": item.message, "remedy": item.remedy})
     else:
         output.line(summary)
-        for each in findings:
-            output.line(f"\n{each.message}\n  {each.remedy}")
-    return _STATUS_UNAVAILABLE if any(each.blocks_writes for each in findings) else 1 if findings else 0
+        for finding in findings:
+            output.line(f"\n{finding.message}\n  {finding.remedy}")
+    return _STATUS_UNAVAILABLE if any(finding.blocks_writes for finding in findings) else 1 if findings else 0
 
 
 def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
@@ -56,8 +56,8 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
     findings = run_checks(cluster)
     if any(finding.transient for finding in findings):
         time.sleep(_RECHECK_DELAY_S)
-        before, cluster = findings, probe_cluster(address)
-        findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in before]
+        previous, cluster = findings, probe_cluster(address)
+        findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
     leader = "No leader" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."
     return summary if findings else f"{summary} No problems found.", findings

@@ -21,27 +21,27 @@ from zmqraft.utils import PeerResponse
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
 _CONTACT_AGE_MAX_S: Final = 3.0
-#: A sender of a wrong secret is reported for this long after its last message.
+#: Maximum age of a reported wrong-secret message, in seconds.
 _WRONG_SECRET_WINDOW_S: Final = 10.0
 #: The thresholds of the alerts in examples/alerts.yaml.
 _SYNC_SECONDS_MAX: Final = 0.1
 _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
-#: A log of this many bytes should have been compacted.
+#: Maximum log size before compaction is recommended, in bytes.
 _LOG_SIZE_MAX: Final = 10**9
-#: Findings about peers that reject this client, but may be serving others.
+#: Finding kinds for peers that reject this client but may be serving other clients.
 _AUTH_FAILURES: Final = ("keys needed", "no keys", "wrong key")
 #: The remedy for each ``failure`` in the status of a link between two members.
 _LINK_REMEDIES: Final = {
     "unresolved": "Check DNS and /etc/hosts on the host of {source}.",
-    "refused": "Check that this is the address of {target}, that it listens there (router.bind), and the firewalls.",
-    "timed_out": "Check that this is the address of {target}, and the routes and firewalls from {source} to it.",
+    "refused": "Check the address of {target}, its router.bind setting, and the firewalls.",
+    "timed_out": "Check the address of {target}, and the routes and firewalls from {source} to {target}.",
     "no_socket": "Check the open file limit of {source}, and that its host supports this address family.",
 }
-_LINK_REMEDY: Final = "Check that this address leads from the host of {source} to {target}, and the logs of both."
+_LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this address, and check both peers' logs."
 #: Matches the reason for a compaction that consumers block. Consumer names can occur in other reasons too.
-_WAITS_FOR_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
+_BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
 
 
 @dataclass(frozen=True)
@@ -87,10 +87,11 @@ class Cluster:
 
     #: All probed peers, including non-members.
     peers: Sequence[Peer]
-    #: URLs by peer ID, according to the cluster and to the configuration file.
+    #: URLs by peer ID, according to the cluster.
     members: Mapping[str, str]
+    #: URLs by peer ID, according to the configuration file.
     configured: Mapping[str, str]
-    #: None if no zmqraft peer responded.
+    #: The cluster ID, or None if no zmqraft peer responded.
     id: str | None
     #: The command-line option that selects the cluster, such as "-c cluster.yaml".
     option: str
@@ -206,7 +207,7 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "quorum without data",
             tuple(empty),
-            f"No leader can be elected: the data of {names(empty)} is missing, and the others are not a quorum.",
+            f"No leader can be elected: the data of {names(empty)} is missing, and the rest are not a quorum.",
             f"If a disk is just unmounted, mount it and restart. Otherwise stop {max(logs)[1]}, make it the only "
             "member (see zmqraft data recover --help), and restart it. Its empty peers then rejoin automatically.",
             blocks_writes=True,
@@ -219,7 +220,7 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         awaited = admission["waitingFor"]
         if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
             continue  # Members refuse an unknown key, so this peer's view is misleading. See `_non_members`.
-        down = set(awaited) - {each.id for each in cluster.reachable}
+        down = set(awaited) - {other.id for other in cluster.reachable}
         if not awaited:
             remedy = "It can vote once it has caught up with a leader. Do not replace another peer until then."
         elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
@@ -227,18 +228,16 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         elif not down:
             remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
         elif admission["state"] == "bootstrapping":
-            remedy = (
-                f"Start {names(down)}. Only if there is no data there either, run: zmqraft bootstrap {cluster.option}"
-            )
+            remedy = f"Start {names(down)}. Only if those peers have no data, run: zmqraft bootstrap {cluster.option}"
         elif cluster.leader is not None:
             remedy = (
                 f"Start {names(down)}, or remove it: zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
             )
         else:
             remedy = f"Start {names(down)} with the existing data. As a last resort, see: zmqraft data recover --help"
-        stops = len(cluster.up) - len(empty) < cluster.quorum
+        blocks_writes = len(cluster.up) - len(empty) < cluster.quorum
         yield Finding(
-            "not admitted", (peer.id,), f"{admission['message']}.", remedy, blocks_writes=stops, transient=True
+            "not admitted", (peer.id,), f"{admission['message']}.", remedy, blocks_writes=blocks_writes, transient=True
         )
 
 
@@ -265,7 +264,7 @@ def _leader(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "no leader",
             (),
-            f"The cluster cannot accept writes: a quorum is up, but there is no leader ({reason}).",
+            f"The cluster cannot accept writes: a quorum is up, but has no leader ({reason}).",
             "Check that the hosts can reach each other, and that none is overloaded.",
             blocks_writes=True,
             transient=True,
@@ -273,7 +272,7 @@ def _leader(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _links(cluster: Cluster) -> Iterator[Finding]:
-    # A peer with a different URL in the file has probably moved, and the others still use its old address.
+    # A peer with a different URL in the file has probably moved, and the other members still use its old address.
     targets = [
         peer
         for peer in cluster.up
@@ -288,8 +287,8 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
                 yield Finding(
                     "broken link",
                     (source.id, peer.id),
-                    f"{source.id} cannot reach {peer.id}, although both respond here: {link['problem']}.",
-                    _LINK_REMEDIES.get(link["failure"], _LINK_REMEDY).format(source=source.id, target=peer.id),
+                    f"{source.id} cannot reach {peer.id}, although both are up: {link['problem']}.",
+                    _LINK_REMEDIES.get(link["failure"], _LINK_REMEDY_DEFAULT).format(source=source.id, target=peer.id),
                     transient=True,
                 )
     if cluster.leader is None:
@@ -309,7 +308,7 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "partitioned",
                 (peer.id,),
-                f"The leader, {leader.id}, receives no responses from {peer.id}, although both respond here.",
+                f"The leader, {leader.id}, receives no responses from {peer.id}, although both are up.",
                 f"Check the routes and firewalls from the host of {leader.id} to {split_key(peer.url)[0]}.",
                 transient=True,
             )
@@ -319,19 +318,19 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
-    silent = [peer for peer in cluster.peers if peer.response.config is None and peer.id in cluster.members]
-    yield from (peer.failure for peer in silent if peer.failure is not None)
-    silent = [peer for peer in silent if peer.failure is None]
-    if silent and not cluster.reachable:
+    unresponsive = [peer for peer in cluster.peers if peer.response.config is None and peer.id in cluster.members]
+    yield from (peer.failure for peer in unresponsive if peer.failure is not None)
+    unresponsive = [peer for peer in unresponsive if peer.failure is None]
+    if unresponsive and not cluster.reachable:
         yield Finding(
             "no response",
-            tuple(peer.id for peer in silent),
-            f"No response from {names(peer.id for peer in silent)}, although they accept connections.",
-            "Check the secret and their logs: peers log why they ignore a client. Otherwise, they are hung.",
+            tuple(peer.id for peer in unresponsive),
+            f"No response from {names(peer.id for peer in unresponsive)}, although they accept connections.",
+            "Check the secret, and the peers' logs for rejected clients. If both are fine, the peers are hung.",
         )
         return
-    for peer in silent:
-        reporters = [each.id for each in cluster.zmqraft_peers if peer.id in _wrong_secret_senders(each)]
+    for peer in unresponsive:
+        reporters = [other.id for other in cluster.zmqraft_peers if peer.id in _wrong_secret_senders(other)]
         if reporters:
             yield Finding(
                 "wrong secret",
@@ -349,7 +348,7 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _wrong_secret_senders(peer: Peer) -> list[str]:
-    """Return the IDs of the peers that recently sent a wrong secret to this one. "" stands for clients."""
+    """Return the IDs of the peers that recently sent a wrong secret to ``peer``. "" stands for clients."""
     return [name for name, seconds in peer.status["wrongSecrets"].items() if seconds < _WRONG_SECRET_WINDOW_S]
 
 
@@ -360,10 +359,10 @@ def _other_cluster(cluster: Cluster) -> Iterator[Finding]:
             continue
         remedy = "Check its address. If it is correct, restart it with an empty data directory and this list of peers."
         if peer.response.log is not None and peer.response.log.last_index > last_index:
-            # The others may have started a new cluster after losing their data.
+            # The other peers may have started a new cluster after losing their data.
             remedy = (
                 f"Its log is longer: {peer.response.log.last_index} entries, not {last_index}. First determine which "
-                "cluster has the right data. Restart the peers of the other one with empty data directories."
+                "cluster has the right data. Restart the other cluster's peers with empty data directories."
             )
         message = f"{peer.id} belongs to another cluster."
         yield Finding("other cluster", (peer.id,), message, remedy)
@@ -377,7 +376,7 @@ def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
             tuple(leaders),
             f"{names(leaders)} are all leaders, so clients may use any of them. Former members may have restarted "
             "after zmqraft data recover.",
-            "Stop the former members immediately, and delete their data. Writes that they accepted since are lost.",
+            "Stop the former members immediately, and delete their data. Their writes since the recovery are lost.",
             transient=True,
         )
 
@@ -394,7 +393,7 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
                 (peer.id,),
                 f"{peer.id} is running, but is not a member of the cluster.",
                 f"It was removed, so stop it, or add it again: {command}"
-                if any(peer.id in each.status.get("removed", ()) for each in cluster.reachable)
+                if any(peer.id in other.status.get("removed", ()) for other in cluster.reachable)
                 else f"Add it to the members' configuration files and restart them, or run: {command}",
                 transient=True,
             )
@@ -417,13 +416,13 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
 def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
     reporters: dict[str, list[str]] = defaultdict(list)
     for peer in cluster.zmqraft_peers:
-        for copied in peer.status["copies"]:
-            reporters[copied].append(peer.id)
-    for copied, ids in reporters.items():
+        for peer_id in peer.status["copies"]:
+            reporters[peer_id].append(peer.id)
+    for peer_id, ids in reporters.items():
         yield Finding(
             "two processes",
-            (copied,),
-            f"Two processes run as {copied}, one on a copy of its data. Together, they can lose updates.",
+            (peer_id,),
+            f"Two processes run as {peer_id}, one on a copy of its data. Together, they can lose updates.",
             f"Stop the copy immediately. Then restart {names(ids)}, one at a time, to clear this finding.",
         )
 
@@ -450,19 +449,19 @@ def _settings(cluster: Cluster) -> Iterator[Finding]:
     for name in cluster.zmqraft_peers[0].status["settings"] if cluster.zmqraft_peers else ():
         values = {peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers}
         for ids, others in _outliers(values):
-            value, usual = values[ids[0]], values[others[0]]
+            value, typical = values[ids[0]], values[others[0]]
             yield Finding(
                 "different settings",
                 ids,
-                f"{name} is {value} on {names(ids)}, but {usual} on {names(others)}.",
+                f"{name} is {value} on {names(ids)}, but {typical} on {names(others)}.",
                 f"Use the same value in all configuration files, and restart {names(ids)}.",
             )
     keys = {peer.id: peer.status["authorizedKeys"] for peer in cluster.zmqraft_peers}
     for ids, others in _outliers(keys):
-        without = [peer_id for peer_id in (*ids, *others) if keys[peer_id] is None]
-        if without:
-            message = f"Encryption is disabled on {names(without)}, but enabled on other peers."
-            remedy = f"To enable it, set keys in the configuration file, and restart {names(without)}."
+        lacking = [peer_id for peer_id in (*ids, *others) if keys[peer_id] is None]
+        if lacking:
+            message = f"Encryption is disabled on {names(lacking)}, but enabled on other peers."
+            remedy = f"To enable it, set keys in the configuration file, and restart {names(lacking)}."
         else:
             message = f"{names((*ids, *others))} authorize different keys, so some clients can reach only some peers."
             remedy = "Copy the correct authorized_keys to all peers. No restart is needed."
@@ -488,18 +487,18 @@ def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], t
     groups: dict[object, list[str]] = defaultdict(list)
     for peer_id, value in values.items():
         groups[value].append(peer_id)
-    usual = max(groups.values(), key=len, default=[])
+    typical = max(groups.values(), key=len, default=[])
     for ids in groups.values():
-        if ids is not usual:
-            yield tuple(ids), tuple(usual)
+        if ids is not typical:
+            yield tuple(ids), tuple(typical)
 
 
 def _clocks(cluster: Cluster) -> Iterator[Finding]:
     # The local clock counts toward the median.
     ahead = sorted([0.0, *(peer.response.ahead_s for peer in cluster.zmqraft_peers)])
-    usual = ahead[len(ahead) // 2]
+    typical = ahead[len(ahead) // 2]
     for peer in cluster.zmqraft_peers:
-        difference = peer.response.ahead_s - usual
+        difference = peer.response.ahead_s - typical
         if abs(difference) > _CLOCK_SKEW_MAX_S:
             amount = timedelta(seconds=round(abs(difference)))
             yield Finding(
@@ -514,19 +513,19 @@ def _clocks(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _disks(cluster: Cluster) -> Iterator[Finding]:
-    short = [peer for peer in cluster.zmqraft_peers if peer.status["diskShortage"] is not None]
-    with_space = [peer for peer in cluster.up if peer not in short]
+    low_on_space = [peer for peer in cluster.zmqraft_peers if peer.status["diskShortage"] is not None]
+    with_space = [peer for peer in cluster.up if peer not in low_on_space]
     for peer in cluster.zmqraft_peers:
         free, sync = peer.status["diskFree"], peer.status["recentSyncSeconds"]
-        if peer in short or (free is not None and free < _DISK_FREE_MIN):
+        if peer in low_on_space or (free is not None and free < _DISK_FREE_MIN):
             yield Finding(
-                "disk full" if peer in short else "disk filling",
+                "disk full" if peer in low_on_space else "disk filling",
                 (peer.id,),
                 f"The disk of {peer.id} is nearly full: {peer.status['diskShortage']}."
-                if peer in short
+                if peer in low_on_space
                 else f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
                 "Free up disk space, enable snapshots (data.compact.afterEntries), or use a larger disk.",
-                blocks_writes=peer in short and len(with_space) < cluster.quorum <= len(cluster.up),
+                blocks_writes=peer in low_on_space and len(with_space) < cluster.quorum <= len(cluster.up),
             )
         if sync is not None and sync > _SYNC_SECONDS_MAX:
             yield Finding(
@@ -558,13 +557,13 @@ def _objects(cluster: Cluster) -> Iterator[Finding]:
                 f"The replicated objects of {peer.id} cannot be used: {failure}",
                 f"Deploy the same, fixed application version on all peers, and restart {peer.id}.",
             )
-    without = [peer.id for peer in cluster.zmqraft_peers if "objects" not in peer.status]
-    if 0 < len(without) < len(cluster.zmqraft_peers):
+    lacking = [peer.id for peer in cluster.zmqraft_peers if "objects" not in peer.status]
+    if 0 < len(lacking) < len(cluster.zmqraft_peers):
         yield Finding(
             "no objects",
-            tuple(without),
-            f"The other peers have replicated objects, but there are none on {names(without)}.",
-            f"Stop {names(without)}, and start the same application there as on the other peers.",
+            tuple(lacking),
+            f"Replicated objects are missing on {names(lacking)}, but present on the other peers.",
+            f"Stop {names(lacking)}, and start the same application there as on the other peers.",
         )
 
 
@@ -590,7 +589,7 @@ def _consumers(cluster: Cluster) -> Iterator[Finding]:
     if cluster.leader is None:
         return
     _, log = cluster.leader
-    waiting = _WAITS_FOR_CONSUMERS.search(log.waits_for or "")
+    waiting = _BLOCKED_BY_CONSUMERS.search(log.waits_for or "")
     behind = {name: index for name, index in log.consumers.items() if waiting and index < int(waiting[1])}
     if behind:
         yield Finding(
@@ -639,9 +638,9 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _elections(cluster: Cluster) -> Iterator[Finding]:
-    since = time.time() - _LEADER_CHANGES_WINDOW_S
+    cutoff = time.time() - _LEADER_CHANGES_WINDOW_S
     elections = [
-        [reason for leader_id, _, at, reason in peer.status["leaders"] if leader_id is not None and at > since]
+        [reason for leader, _, seconds, reason in peer.status["leaders"] if leader is not None and seconds > cutoff]
         for peer in cluster.zmqraft_peers
     ]
     reasons = max(elections, key=len, default=[])

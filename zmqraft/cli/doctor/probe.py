@@ -22,7 +22,7 @@ from zmqraft.server.runtime.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 from zmqraft.utils import PeerResponse, query_peers
 
-#: The message and remedy for each way in which a connection can fail.
+#: The message and remedy for each kind of connection failure.
 _CONNECTION_FAILURES: Final = {
     "not running": (
         "{id} is not running, or is still starting: nothing is listening at {url}.",
@@ -64,16 +64,16 @@ def probe_cluster(address: ClusterAddress) -> Cluster:
     option, configured = f"-u {shlex.quote(address.urls[0])}", address.configured_urls
     if address.config is not None:
         option = f"-c {shlex.quote(address.config[0])}"
-    found = _query(address.urls, address)
-    cluster_id, members = _members(response for _, response in found.values())
-    found |= _query([url for url in members.values() if url not in found], address)
+    results = _query(address.urls, address)
+    cluster_id, members = _members(response for _, response in results.values())
+    results |= _query([url for url in members.values() if url not in results], address)
     ids = {url: peer_id for peer_id, url in (*configured.items(), *members.items())}
     peers: dict[str, Peer] = {}
-    for url, (connection, response) in found.items():
+    for url, (connection, response) in results.items():
         peer_id = ids.get(url) or (response.status or {}).get("id", url)
-        # A peer can have several URLs: an old one in the file, and one that only works here.
+        # A peer can have several URLs: an outdated URL in the file, or a URL that works only on this host.
         if peer_id not in peers or peers[peer_id].response.config is None:
-            failure = _explain_silence(peer_id, url, connection, response, address)
+            failure = _explain_no_response(peer_id, url, connection, response, address)
             peers[peer_id] = Peer(peer_id, url, response, failure)
     members = members or configured or {peer.id: peer.url for peer in peers.values()}
     # Members may keep their unencrypted URLs until all clients have keys.
@@ -86,8 +86,8 @@ def _query(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str,
     """Map each URL to the result of `_connect` and the peer's response."""
     with ThreadPoolExecutor(len(urls) or 1) as executor:
         connections = dict(zip(urls, executor.map(lambda url: _connect(url, address), urls), strict=True))
-    reached = [url for url, connection in connections.items() if connection not in _CONNECTION_FAILURES]
-    responses = query_peers(reached, timeout=address.timeout, with_status=True, **address.credentials)
+    reachable = [url for url, connection in connections.items() if connection not in _CONNECTION_FAILURES]
+    responses = query_peers(reachable, timeout=address.timeout, with_status=True, **address.credentials)
     return {url: (connection, responses.get(url, PeerResponse())) for url, connection in connections.items()}
 
 
@@ -119,22 +119,22 @@ def _members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, s
     """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
     # The (is leader, term, members) that each peer reports, by cluster ID.
     clusters: dict[str | None, list[tuple[bool, int, Peers]]] = defaultdict(list)
-    lengths: dict[str | None, int] = defaultdict(int)
+    last_indexes: dict[str | None, int] = defaultdict(int)
     for response in responses:
         if response.config is not None and response.log is not None:
             clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
-            lengths[response.cluster_id] = max(lengths[response.cluster_id], response.log.last_index)
+            last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
     # zmq-raft peers have no cluster ID, so they match any cluster.
     unknown = clusters.pop(None, [])
-    # A peer that has started a new cluster must not outvote the only one with data.
-    cluster_id, views = max(
-        clusters.items(), key=lambda cluster: (len(cluster[1]), lengths[cluster[0]]), default=(None, [])
+    # A peer that has started a new cluster must not outvote the only peer with data.
+    cluster_id, reports = max(
+        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
     )
-    *_, members = max([*views, *unknown], default=((),))
+    *_, members = max([*reports, *unknown], default=((),))
     return cluster_id, dict(members)
 
 
-def _explain_silence(
+def _explain_no_response(
     peer_id: str, url: str, connection: str, response: PeerResponse, address: ClusterAddress
 ) -> Finding | None:
     """Return why a peer does not respond, if known."""

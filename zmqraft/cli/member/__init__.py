@@ -21,9 +21,9 @@ from zmqraft.server.config.settings import PeerAddress
 from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
 
 _POLL_INTERVAL_S = 0.05
-#: A new member that is more entries behind than this counts as unavailable.
+#: Maximum lag at which a new member counts as available, in entries.
 _LAG_MAX = 10_000
-#: Timeout of the first probe. Peers that miss it are probed again only if their response matters.
+#: Timeout of the first probe, in seconds. Unresponsive peers are probed again only if they affect the outcome.
 _PROBE_TIMEOUT_S = IdleTimeout(1.0)
 
 
@@ -105,7 +105,7 @@ def update(cluster: ClusterAddress, **options: bool) -> None:
     """
     if not (urls := cluster.configured_urls):
         raise click.UsageError("a configuration file is required; pass one with -c")
-    _change(cluster, lambda members: tuple((each, urls.get(each, url)) for each, url in members), **options)
+    _change(cluster, lambda members: tuple((name, urls.get(name, url)) for name, url in members), **options)
 
 
 def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bool, force: bool, as_json: bool) -> None:
@@ -147,24 +147,24 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
 
 
 def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -> dict[str, str]:
-    """Map the ID of each old and new member to why it cannot vote or acknowledge entries now, or to "" if it can."""
+    """Return the reason why each old and new member is unavailable, by ID. "" means that it is available."""
     peers = dict((*change.before, *change.after))
     responses: dict[str, PeerResponse] = {}
 
     def query(ids: list[str], timeout: float) -> dict[str, str]:
-        responses.update(query_peers([peers[each] for each in ids], timeout=timeout, **cluster.credentials))
-        return {each: _problem(responses[url], (each, url) in change.added, leader_log) for each, url in peers.items()}
+        responses.update(query_peers([peers[peer_id] for peer_id in ids], timeout=timeout, **cluster.credentials))
+        return {name: _problem(responses[url], (name, url) in change.added, leader_log) for name, url in peers.items()}
 
     problems = query([*peers], min(_PROBE_TIMEOUT_S, cluster.timeout))
-    silent = [peer_id for peer_id, problem in problems.items() if problem == NO_RESPONSE]
-    matters = any(peer_id in silent for peer_id, _ in change.added) or change.availability_error(problems)
-    if silent and matters and cluster.timeout > _PROBE_TIMEOUT_S:
-        return query(silent, cluster.timeout - _PROBE_TIMEOUT_S)
+    unresponsive = [peer_id for peer_id, problem in problems.items() if problem == NO_RESPONSE]
+    needs_retry = any(peer_id in unresponsive for peer_id, _ in change.added) or change.availability_error(problems)
+    if unresponsive and needs_retry and cluster.timeout > _PROBE_TIMEOUT_S:
+        return query(unresponsive, cluster.timeout - _PROBE_TIMEOUT_S)
     return problems
 
 
-def _problem(response: PeerResponse, is_new: bool, leader_log: LogInfo) -> str:
-    if response.config is None or response.log is None or not is_new:
+def _problem(response: PeerResponse, is_joining: bool, leader_log: LogInfo) -> str:
+    if response.config is None or response.log is None or not is_joining:
         return response.error
     if response.config.is_leader:
         return LEADS_OTHER_CLUSTER
@@ -176,7 +176,7 @@ def _problem(response: PeerResponse, is_new: bool, leader_log: LogInfo) -> str:
 
 def _commit(client: ZmqRaftClient, change: MemberChange, timeout: float) -> int:
     """Apply the change, and return the index of its first entry."""
-    # During joint consensus, the leader reports the union of both configurations, which is no basis for a change.
+    # During joint consensus, the leader reports the union of both configurations, which must not be edited.
     if set(client.request_config().peers) != set(change.before):
         raise RequestError("nothing was changed: the members changed concurrently; check them and retry")
     try:

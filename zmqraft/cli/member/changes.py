@@ -16,7 +16,7 @@ from zmqraft.server.config.settings import PeerAddress
 #: (ID, URL) pairs.
 Peers = tuple[tuple[str, str], ...]
 
-#: The problem of a new peer that is a leader already.
+#: The problem reported for a joining peer that is already a leader.
 LEADS_OTHER_CLUSTER = "leads another cluster"
 
 
@@ -105,7 +105,7 @@ def parse_peers(texts: Sequence[str]) -> Peers:
         peer = PeerAddress(split_key(url)[0] if peer_id is None else peer_id, url)
         peers.append((peer.id, peer.url))
     for position, field in enumerate(("ID", "URL")):
-        values = [split_key(each[position])[0] for each in peers]
+        values = [split_key(pair[position])[0] for pair in peers]
         for value in values:
             if values.count(value) > 1:
                 raise ConfigurationError(f"duplicate {field} {value!r}")

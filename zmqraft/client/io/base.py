@@ -31,31 +31,32 @@ from zmqraft.errors import ClosedError, ConfigurationError, LocalProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.frames import encode_request_id
 
-#: Only the leader publishes. After this many idle seconds, a single-peer subscriber requests the URL again.
+#: Idle timeout after which a single-peer subscriber requests the broadcast URL again, in seconds. Only the leader
+#: publishes.
 _PEER_IDLE_TIMEOUT_S = 5.0
-#: Interval between membership refreshes, in seconds. Without them, all known peers could be replaced unnoticed.
+#: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
 _MEMBERS_INTERVAL_S = 10.0
 
 _T = TypeVar("_T")
 
 
 class PendingRequest:
-    """Mixin for the futures of both kinds of client. A future is the sink of its request."""
+    """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
 
-    #: Cleared on completion, so that a retained future does not keep them alive. An update has no request until it is
-    #: sent, and shares one with the rest of its batch.
+    #: Cleared on completion, so that a retained future does not keep the client alive.
     _client: ClientBase | None = None
+    #: None until an update is sent, and after completion. The updates in a batch share one request.
     _request: Request | None = None
     #: Bytes counted against the in-flight limit.
     _size = 0
 
-    def ended(self) -> None:
+    def detach(self) -> None:
         """Detach from the finished request and release its capacity. Runs in the driver's thread."""
         client, self._client, self._request = self._client, None, None
         if client is not None and self._size:
             client._limit.release(self._size)
 
-    def cancelled_by_caller(self) -> None:
+    def cancel_request(self) -> None:
         """Cancel the request, unless it has finished."""
         if (client := self._client) is not None:
             client._driver.call_if_open(self._cancel)
@@ -64,11 +65,11 @@ class PendingRequest:
         if self._client is not None:
             if self._request is not None:
                 self._request.abandon(self._client._session)
-            self.ended()
+            self.detach()
 
 
 class _Futures:
-    """The sink of a batch in which each update has its own future."""
+    """A `BatchSink` that passes each update's outcome to its own future."""
 
     def __init__(self, futures: Sequence[Any]) -> None:
         self._futures = futures
@@ -182,17 +183,17 @@ class ClientBase:
         try:
             self._driver.call(partial(self._session.start, request))
         except BaseException:
-            future.ended()
+            future.detach()
             raise
         return future
 
     def _new_update(self, request_id: bytes | None, data: object, timeout: float | None) -> Update:
         """Validate an update. Raises LocalProtocolError if the data or the request id is invalid."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
-            raise LocalProtocolError(f"the data of an update must be bytes, not {type(data).__name__}")
+            raise LocalProtocolError(f"update data must be bytes, not {type(data).__name__}")
         content = bytes(data)
         if not content:
-            raise LocalProtocolError("the update is empty: send at least one byte, because peers ignore empty updates")
+            raise LocalProtocolError("update data must not be empty")
         if len(content) > self._options.data_size_max:
             raise LocalProtocolError(
                 f"the update has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
@@ -250,7 +251,7 @@ class ClientBase:
             driver.call_from_finalizer(lambda _: driver.close())
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else f"of {self._session.url or 'no peer yet'}"
+        state = "closed" if self._closed else f"url={self._session.url!r}"
         return f"<{type(self).__name__} {state}>"
 
 
@@ -296,21 +297,34 @@ class _Subscriber(ClientBase):
         return self._feed.on(event, callback)
 
     def once(self, event: str, callback: Callable[..., object]) -> Callable[..., object]:
-        """Register a callback like `on`, but for one call only. Return the handle to pass to `off`."""
+        """Register a callback like `on`, but for one call only.
+
+        Args:
+            event: The name of the event.
+            callback: Called with the event's arguments the next time it is emitted. It must not block.
+
+        Returns:
+            The handle to pass to `off`.
+        """
         return self._feed.once(event, callback)
 
     def off(self, event: str, callback: Callable[..., object]) -> None:
-        """Unregister a callback. Does nothing if it is not registered."""
+        """Unregister a callback. Does nothing if it is not registered.
+
+        Args:
+            event: The name of the event.
+            callback: The value that `on` or `once` returned.
+        """
         self._feed.off(event, callback)
 
     def _attach(self, queue: FeedQueue[Any], feed: Feed) -> None:
         self._feed = queue.feed = feed
         self._driver.attach(feed)
 
-    async def _unless_closed(self, reading: Awaitable[_T]) -> _T:
+    async def _read_or_stop(self, awaitable: Awaitable[_T]) -> _T:
         """Return the result of a read, but end the iteration instead of raising ClosedError after `close`."""
         try:
-            return await reading
+            return await awaitable
         except ClosedError:
             if not self._closed:
                 raise
@@ -360,9 +374,7 @@ class SubscriberBase(_Subscriber):
         """
         check_integer("index", index, 0)
         if self._feed.consumer is None:
-            raise ConfigurationError(
-                "this subscriber is not a consumer, so the cluster retains no entries for it: pass consumer=NAME"
-            )
+            raise ConfigurationError("done() requires a subscriber created with consumer=NAME")
         self._feed.done_index = index
 
     @property
@@ -380,7 +392,7 @@ class SubscriberBase(_Subscriber):
 
     @property
     def is_fresh(self) -> bool:
-        """Whether every entry that the cluster is known to have applied has been returned."""
+        """Whether the subscriber has caught up with the cluster's last known applied index."""
         return self._feed.is_fresh and self.last_index >= self._feed.position
 
 

@@ -1,7 +1,7 @@
 """Connects a client session to its sockets.
 
 `Driver` implements everything except polling. `IoThread` polls in a thread for blocking clients, and
-`zmqraft.asyncio.loop_driver.LoopDriver` in an event loop. "The driver's thread" means either of them.
+`zmqraft.asyncio.loop_driver.LoopDriver` in an event loop. "The driver's thread" means either thread.
 """
 
 from __future__ import annotations
@@ -57,31 +57,31 @@ class Driver(ABC):
     """Owns the sockets of a session. Clients use only the methods in the first section."""
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
-        #: The connection for requests, and the connection to the publisher.
+        #: The connection for requests.
         self.dealer: ZmqSocketBase | None = None
+        #: The connection to the publisher.
         self.subscriber: ZmqSocketBase | None = None
-        #: One connection per URL in ``session.others``, in round-robin order.
-        self.others: list[ZmqSocketBase] = []
+        #: One connection per URL in ``session.poll_urls``, in round-robin order.
+        self.poll_connections: list[ZmqSocketBase] = []
         #: Whether the DEALER's send queue is full.
         self.blocked = False
         self._session = session
         self._feed: Feed | None = None
         self._options = options
         self._keys: Keys | None = cast("Keys | None", options.keys)
-        # When to advance the connections, and when to check their progress.
-        self._advance_at = math.inf
-        self._progress_at = -math.inf
-        # When the last complete message was read from the dealer and from the subscriber.
+        self._next_advance_at = math.inf
+        self._next_progress_check_at = -math.inf
+        # Arrival times of the last complete reply and broadcast.
         self._replied_at = self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
         self._link = 0
-        self._other_urls: tuple[str, ...] = ()
+        self._poll_urls: tuple[str, ...] = ()
         self._generation = 0
         self._reported: set[tuple[str, Failure]] = set()
         session.diagnose = self._diagnose
         if options.socket_options:
-            with self._context.socket(zmq.DEALER) as trial:  # report invalid options in the constructor
-                set_options(trial, options.socket_options)
+            with self._context.socket(zmq.DEALER) as test_socket:  # report invalid options in the constructor
+                set_options(test_socket, options.socket_options)
 
     # --- for clients ------------------------------------------------------------------------------------------------
 
@@ -141,15 +141,15 @@ class Driver(ABC):
     # --- for subclasses, which poll the sockets ---------------------------------------------------------------------
 
     @abstractmethod
-    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
-        """Start polling a new socket. When ``monitor_fd`` is readable, call `_connection_changed` and `step`."""
+    def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
+        """Start polling a new socket. When ``monitor_fd`` is readable, call `_on_connection_event` and `step`."""
 
     @abstractmethod
-    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+    def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Stop polling a socket that is about to be closed."""
 
-    def _connection_changed(self) -> None:
-        self._advance_at = -math.inf
+    def _on_connection_event(self) -> None:
+        self._next_advance_at = -math.inf
 
     @property
     def paused(self) -> bool:
@@ -158,9 +158,9 @@ class Driver(ABC):
 
     def step(self, now: float) -> None:
         """Process expired timers, open and close connections as needed, and send until the socket would block."""
-        if now >= self._advance_at:
+        if now >= self._next_advance_at:
             self._advance(now)
-        if now >= self._progress_at:
+        if now >= self._next_progress_check_at:
             self._check_progress(now)
         self._session.tick(now)
         if self._feed is not None:
@@ -182,16 +182,16 @@ class Driver(ABC):
             session.receive(frames, now)
         return len(messages)
 
-    def receive_hints(self, now: float) -> int:
+    def receive_poll_replies(self, now: float) -> int:
         """Handle the replies to leader polls, and return their number."""
         session = self._session
-        if not self.others:
+        if not self.poll_connections:
             return 0
-        messages = [frames for other in self.others for frames in other.receive_many(_ITERATION_MESSAGES_MAX)]
+        messages = [frames for peer in self.poll_connections for frames in peer.receive_many(_ITERATION_MESSAGES_MAX)]
         for frames in messages:
-            if self._other_urls != session.others:
+            if self._poll_urls != session.poll_urls:
                 break  # the session has found the leader, and later replies may be stale
-            session.receive_hint(frames, now)
+            session.receive_poll_reply(frames, now)
         return len(messages)
 
     def receive_published(self, now: float) -> int:
@@ -213,18 +213,18 @@ class Driver(ABC):
         dealer, subscriber = self.dealer, self.subscriber
         if dealer is not None and dealer.events() & (_READABLE | (_WRITABLE if self.blocked else 0)):
             return True
-        if self.others and any(other.events() & _READABLE for other in self.others):
+        if self.poll_connections and any(peer.events() & _READABLE for peer in self.poll_connections):
             return True
         return subscriber is not None and not self.paused and bool(subscriber.events() & _READABLE)
 
     def next_time(self) -> float | None:
         """Return the latest time at which `step` must be called, or None if no timer is pending."""
         times = [self._session.next_time(), self._feed.next_time() if self._feed is not None else None]
-        if self._advance_at < math.inf:
-            times.append(self._advance_at)
-        return min((t for t in times if t is not None), default=None)
+        if self._next_advance_at < math.inf:
+            times.append(self._next_advance_at)
+        return min((time for time in times if time is not None), default=None)
 
-    def _failed(self, cause: BaseException) -> ClosedError:
+    def _report_failure(self, cause: BaseException) -> ClosedError:
         """Return the error for all pending requests. Log the cause, unless the application terminated the context."""
         if isinstance(cause, zmq.ContextTerminated):
             return ClosedError("the client's ZeroMQ context was terminated")
@@ -240,10 +240,10 @@ class Driver(ABC):
             self._feed.close(error)
 
     def _close_sockets(self) -> None:
-        for owned in (self.dealer, self.subscriber, *self.others):
-            if owned is not None:
-                owned.close()
-        self.dealer, self.subscriber, self.others = None, None, []
+        for connection in (self.dealer, self.subscriber, *self.poll_connections):
+            if connection is not None:
+                connection.close()
+        self.dealer, self.subscriber, self.poll_connections = None, None, []
 
     def _sync_connections(self) -> None:
         """Replace connections whose target has changed in the session or the feed."""
@@ -252,10 +252,10 @@ class Driver(ABC):
             self._link, self.blocked = session.link, False
             self._abandon(self.dealer)
             self.dealer = self._connect(session.url)
-        if self._other_urls != session.others:
-            self._other_urls = session.others
-            self._abandon(*self.others)
-            self.others = [*filter(None, map(self._connect, session.others))]
+        if self._poll_urls != session.poll_urls:
+            self._poll_urls = session.poll_urls
+            self._abandon(*self.poll_connections)
+            self.poll_connections = [*filter(None, map(self._connect, session.poll_urls))]
         if feed is not None and self._generation != feed.generation:
             self._generation = feed.generation
             self._abandon(self.subscriber)
@@ -276,7 +276,7 @@ class Driver(ABC):
         else:
             options.update({zmq.RCVHWM: _PUBLISHED_MAX, zmq.SUBSCRIBE: topic})
         options.update(self._options.socket_options or {})
-        self._connection_changed()
+        self._on_connection_event()
         socket_type = zmq.DEALER if topic is None else zmq.SUB
         try:
             return ZmqSocketBase(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
@@ -289,35 +289,35 @@ class Driver(ABC):
         """Process connection events, and report those of the DEALER to the session."""
         self._sync_connections()
         session, dealer = self._session, self.dealer
-        active = [*filter(None, (self.subscriber, *self.others))]
+        active = [*filter(None, (self.subscriber, *self.poll_connections))]
         for connection in active:
             established = connection.established
             connection.advance(now)
             if connection is self.subscriber and self._feed is not None and connection.established and not established:
                 # The subscription still has to reach the publisher.
-                self._feed.progressed(now + connection.setup_s)
+                self._feed.on_progress(now + connection.setup_s)
         if dealer is not None:
             established = dealer.established
             dealer.advance(now)
             if dealer.established > established:
-                session.connected(dealer.setup_s, now, again=established > 0)
+                session.on_connect(dealer.setup_s, now, is_reconnect=established > 0)
                 self._link = session.link
             if dealer.failure is not None:
                 self.receive_replies(now)
                 if self._link == session.link:
-                    session.refused(now)
+                    session.on_connection_failure(now)
             # An idle client does not reconnect until it has a message to send; see `_flush`.
             if dealer.failure is None or session.request_count:
                 active.append(dealer)
-        self._advance_at = min((connection.deadline for connection in active), default=math.inf)
+        self._next_advance_at = min((connection.deadline for connection in active), default=math.inf)
 
     def _check_progress(self, now: float) -> None:
         """Keep timeouts from firing while a handshake or a large message is crossing the link."""
-        self._progress_at = now + _PROGRESS_INTERVAL_S
+        self._next_progress_check_at = now + _PROGRESS_INTERVAL_S
         if self.dealer is not None and self._link == self._session.link:
-            self._session.progressed(self.dealer.progress_at(self._replied_at, now))
+            self._session.on_progress(self.dealer.progress_at(self._replied_at, now))
         if self.subscriber is not None and self._feed is not None:
-            self._feed.progressed(self.subscriber.progress_at(self._published_at, now))
+            self._feed.on_progress(self.subscriber.progress_at(self._published_at, now))
 
     def _diagnose(self) -> str | None:
         """Return the diagnosis of the session's connection. Log it once if the problem looks permanent."""
@@ -336,17 +336,19 @@ class Driver(ABC):
 
     def _flush(self) -> None:
         dealer, session = self.dealer, self._session
-        other = next((each for each in self.others if each.connected), None) if self.others else None
-        if other is not None and (request := session.take_poll()) is not None:
-            other.try_send(request)
-            self.others.remove(other)
-            self.others.append(other)
+        target = (
+            next((peer for peer in self.poll_connections if peer.connected), None) if self.poll_connections else None
+        )
+        if target is not None and (request := session.take_poll()) is not None:
+            target.try_send(request)
+            self.poll_connections.remove(target)
+            self.poll_connections.append(target)
         if dealer is None:
             return
         while (frames := session.next_frames()) is not None:
             if not dealer.try_send(frames):
                 self.blocked = dealer.connected
-                self._advance_at = min(self._advance_at, dealer.deadline)
+                self._next_advance_at = min(self._next_advance_at, dealer.deadline)
                 return
-            session.sent()
+            session.mark_sent()
         self.blocked = False

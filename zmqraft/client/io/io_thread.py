@@ -45,7 +45,7 @@ class RequestFuture(PendingRequest, Future[Any]):
 
     def set_result(self, result: Any) -> None:
         """Finish the request and set its result. Called by the session."""
-        self.ended()
+        self.detach()
         self.resolve(result)
 
     def resolve(self, result: Any) -> None:
@@ -55,7 +55,7 @@ class RequestFuture(PendingRequest, Future[Any]):
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Finish the request and set its error. Called by the session."""
-        self.ended()
+        self.detach()
         if self.set_running_or_notify_cancel():
             super().set_exception(exception)
 
@@ -72,7 +72,7 @@ class RequestFuture(PendingRequest, Future[Any]):
         """
         if not super().cancel():
             return False
-        self.cancelled_by_caller()
+        self.cancel_request()
         return True
 
 
@@ -104,9 +104,9 @@ class IoThread(Driver):
         # Reentrant, because the garbage collector can finalize a stream at any point, which calls `call`.
         self._lock = threading.RLock()
         self._commands: list[Command] = []
-        self._awake = False
+        self._is_wakeup_pending = False
         self._closing = False
-        self._ended = False
+        self._has_stopped = False
         # The events that each socket is polled for.
         self._polled: dict[zmq.Socket[bytes], int] = {}
         self._poller = zmq.Poller()
@@ -127,8 +127,7 @@ class IoThread(Driver):
         """Raise RuntimeError if called from the I/O thread, where blocking would deadlock."""
         if not self.can_wait():
             raise RuntimeError(
-                "a callback must not block on this client, because it runs in the client's I/O thread: use"
-                " submit_update, or another thread"
+                "a callback must not block in the client's I/O thread; use submit_update or another thread"
             )
 
     def new_future(self) -> RequestFuture:
@@ -140,10 +139,10 @@ class IoThread(Driver):
     def call(self, command: Command) -> None:
         check_process(self._process_id, "client")
         with self._lock:
-            if self._closing or self._ended:
+            if self._closing or self._has_stopped:
                 raise ClosedError("the client is closed")
             self._commands.append(command)
-            if not self._awake:
+            if not self._is_wakeup_pending:
                 self._wake()
 
     call_soon = call
@@ -153,9 +152,9 @@ class IoThread(Driver):
             return  # after a fork, the thread is gone but its lock may still be held
         with self._lock:
             self._closing = True
-            if not self._ended:
+            if not self._has_stopped:
                 self._wake()
-        # While the interpreter shuts down, daemon threads are frozen, so joining this one would never return.
+        # While the interpreter shuts down, daemon threads are frozen, so joining the I/O thread would never return.
         if self.can_wait() and not sys.is_finalizing():
             self._thread.join()
 
@@ -164,18 +163,18 @@ class IoThread(Driver):
         # Send before setting the flag, because KeyboardInterrupt can occur in between. An extra byte is harmless.
         with contextlib.suppress(BlockingIOError):
             self._wake_out.send(b"\0")
-        self._awake = True
+        self._is_wakeup_pending = True
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
-    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
-        self._polled[opened] = zmq.POLLIN
-        self._poller.register(opened, zmq.POLLIN)
+    def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
+        self._polled[zmq_socket] = zmq.POLLIN
+        self._poller.register(zmq_socket, zmq.POLLIN)
         self._poller.register(monitor_fd, zmq.POLLIN)
 
-    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
-        if self._polled.pop(closing):
-            self._poller.unregister(closing)
+    def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
+        if self._polled.pop(zmq_socket):
+            self._poller.unregister(zmq_socket)
         self._poller.unregister(monitor_fd)
 
     def _run(self) -> None:
@@ -184,13 +183,13 @@ class IoThread(Driver):
             while self._iterate():
                 pass
         except BaseException as cause:
-            error = self._failed(cause)
+            error = self._report_failure(cause)
         finally:
             self._finish(error)
 
     def _finish(self, error: ClosedError) -> None:
         with self._lock:
-            self._ended = True
+            self._has_stopped = True
             commands, self._commands = self._commands, []
             self._wake_out.close()
         self._end(error)
@@ -208,12 +207,12 @@ class IoThread(Driver):
         for command in commands:
             command(now)
         self.step(now)
-        self._watch(self.dealer, zmq.POLLIN | zmq.POLLOUT if self.blocked else zmq.POLLIN)
-        self._watch(self.subscriber, 0 if self.paused else zmq.POLLIN)
+        self._set_poll_events(self.dealer, zmq.POLLIN | zmq.POLLOUT if self.blocked else zmq.POLLIN)
+        self._set_poll_events(self.subscriber, 0 if self.paused else zmq.POLLIN)
         self._poll(now)
         return True
 
-    def _watch(self, polled: ZmqSocketBase | None, events: int) -> None:
+    def _set_poll_events(self, polled: ZmqSocketBase | None, events: int) -> None:
         if polled is not None and polled.socket is not None and self._polled[polled.socket] != events:
             self._polled[polled.socket] = events
             self._poller.modify(polled.socket, events)
@@ -225,18 +224,18 @@ class IoThread(Driver):
             elif events & zmq.POLLIN and self.dealer is not None and polled is self.dealer.socket:
                 self.receive_replies(time.monotonic())
             elif isinstance(polled, int):
-                self._connection_changed()
+                self._on_connection_event()
             elif self.subscriber is not None and polled is self.subscriber.socket:
                 self.receive_published(time.monotonic())
             elif events & zmq.POLLIN:
-                self.receive_hints(time.monotonic())
+                self.receive_poll_replies(time.monotonic())
 
     def _timeout_ms(self, now: float) -> int:
-        at = self.next_time()
-        wait = _POLL_MAX_S if at is None else at - now
+        deadline = self.next_time()
+        wait = _POLL_MAX_S if deadline is None else deadline - now
         return math.ceil(min(max(wait, 0.0), _POLL_MAX_S) * 1000)
 
     def _drain_wake(self) -> None:
         with self._lock:
-            self._awake = False
+            self._is_wakeup_pending = False
             self._wake_in.recv(16)

@@ -16,8 +16,8 @@ class ZmqSocketBase(Connection):
     """A non-blocking connection to one URL that sends and receives multipart messages. Not thread-safe.
 
     Most applications use `ZmqRaftClient` instead. This socket connects and reconnects only inside ``advance(now)``.
-    Call that whenever ``monitor_fd`` is readable or ``deadline`` has passed. After ``close()``, sending and receiving
-    raise `~zmqraft.errors.ClosedError`.
+    Call ``advance`` whenever ``monitor_fd`` is readable or ``deadline`` has passed. After ``close()``, sending and
+    receiving raise `~zmqraft.errors.ClosedError`.
 
     Args:
         socket_type: The ZeroMQ socket type, such as ``zmq.DEALER`` or ``zmq.SUB``.

@@ -115,7 +115,7 @@ class _EntriesQueue(ItemQueue[EntriesItem]):
         super().__init__(driver)
         self._consumed = partial(request.consumed, session)
 
-    def _taken(self, item: EntriesItem) -> None:
+    def _on_consume(self, item: EntriesItem) -> None:
         self._driver.call_if_open(self._consumed)
 
 
@@ -168,7 +168,7 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
 class _Batch:
     """One batch of an update stream, and the sink of its request. ``size`` is in bytes."""
 
-    __slots__ = ("_left", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
+    __slots__ = ("_pending_count", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
 
     def __init__(self, pipeline: _Pipeline, count: int, size: int) -> None:
         self.count = count
@@ -181,14 +181,14 @@ class _Batch:
         self._pipeline = pipeline
         self._requests: Sequence[Request] = ()
         # Number of updates without an index yet.
-        self._left = 0
+        self._pending_count = 0
 
     def begin(self, request: Request, /) -> None:
         self._requests = (request,)
 
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
         self._requests = requests
-        self._left = len(requests)
+        self._pending_count = len(requests)
         self.indexes = [0] * len(requests)
         for position, request in enumerate(requests):
             request.sink = _Part(self, position)
@@ -196,25 +196,25 @@ class _Batch:
 
     def set_result(self, result: int, /) -> None:
         self.indexes = range(result - self.count + 1, result + 1)
-        self._pipeline.ended(self)
+        self._pipeline.on_batch_outcome(self)
 
     def set_exception(self, exception: BaseException, /) -> None:
         self.error = exception
-        self._pipeline.ended(self)
+        self._pipeline.on_batch_outcome(self)
 
-    def part_ended(self, position: int, outcome: int | BaseException) -> None:
+    def on_part_done(self, position: int, outcome: int | BaseException) -> None:
         """Record the outcome of one update of a batch that was split."""
         if position >= len(self.indexes):
-            return  # An earlier update has failed, but a closing session still reports this one.
+            return  # An earlier update has failed, but a closing session still reports later updates.
         if isinstance(outcome, int):
             self.indexes[position] = outcome
         else:
             self.error = outcome
             self.cancel(position + 1)
             del self.indexes[position:]
-        self._left = self._left - 1 if isinstance(outcome, int) else self.indexes.count(0)
-        if self.error is outcome or not self._left:
-            self._pipeline.ended(self, is_done=not self._left)
+        self._pending_count = self._pending_count - 1 if isinstance(outcome, int) else self.indexes.count(0)
+        if self.error is outcome or not self._pending_count:
+            self._pipeline.on_batch_outcome(self, is_done=not self._pending_count)
 
     def cancel(self, position: int = 0) -> None:
         """Cancel the requests from ``position`` on."""
@@ -232,14 +232,14 @@ class _Part:
         self._position = position
 
     def set_result(self, result: int, /) -> None:
-        self._batch.part_ended(self._position, result)
+        self._batch.on_part_done(self._position, result)
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._batch.part_ended(self._position, exception)
+        self._batch.on_part_done(self._position, exception)
 
 
 class _Pipeline(UpdateQueue):
-    """The in-flight updates of a stream. Once an update fails, no later one is sent.
+    """The in-flight updates of a stream. Once an update fails, no later update is sent.
 
     Runs in the driver's thread. Requests refer to this object rather than to the stream, so that an abandoned stream is
     garbage collected and closed.
@@ -251,22 +251,22 @@ class _Pipeline(UpdateQueue):
         self.session = session
         #: Wakes the consumer when a batch is done.
         self.signal = driver.new_signal()
-        #: Batches in stream order. The consumer removes those that are done.
+        #: Batches in stream order. The consumer removes finished batches.
         self.batches: deque[_Batch] = deque()
         #: Whether sending has stopped, because an update failed or the stream was closed.
-        self.has_ended = False
+        self.is_stopped = False
         self._limit = limit
 
     def sink_for(self, updates: Sequence[Update]) -> _Batch | None:
         size = sum([len(data) for _, data, _, _ in updates])
-        if self.has_ended:
+        if self.is_stopped:
             self._limit.release(size, len(updates))
             return None
         batch = _Batch(self, len(updates), size)
         self.batches.append(batch)
         return batch
 
-    def ended(self, batch: _Batch, *, is_done: bool = True) -> None:
+    def on_batch_outcome(self, batch: _Batch, *, is_done: bool = True) -> None:
         """Record the outcome of a batch. If it has failed, cancel all later batches."""
         if batch.error is not None:
             self._cancel_after(batch)
@@ -280,13 +280,13 @@ class _Pipeline(UpdateQueue):
         self._cancel_after(None)
 
     def _cancel_after(self, batch: _Batch | None) -> None:
-        self.has_ended = True
+        self.is_stopped = True
         batches = list(self.batches)
-        for later in batches[batches.index(batch) + 1 if batch in batches else 0 :]:
-            if not later.is_done:
-                later.is_done = True
-                later.cancel()
-                self._limit.release(later.size, later.count)
+        for later_batch in batches[batches.index(batch) + 1 if batch in batches else 0 :]:
+            if not later_batch.is_done:
+                later_batch.is_done = True
+                later_batch.cancel()
+                self._limit.release(later_batch.size, later_batch.count)
 
 
 #: Returned by `Source.next` if the next item is not available yet.
@@ -338,20 +338,22 @@ class UpdatesStream(Stream[int]):
         session: ClientSession,
         limit: InFlightLimit,
         source: Source,
-        make: Callable[[object], Update],
+        make_update: Callable[[object], Update],
         in_flight: int,
     ) -> None:
         self._driver = driver
         self._limit = limit
         self._source = source
-        self._make = make
+        self._make_update = make_update
         self._in_flight = in_flight
         self._pipeline = _Pipeline(driver, session, limit, in_flight)
-        # Number of updates in flight, and the indexes that are ready to be returned.
+        # Number of updates in flight.
         self._count = 0
+        # The indexes that are ready to be returned.
         self._indexes: Iterator[int] = iter(())
-        # The errors to raise after those indexes: from an update, and from the source.
+        # The error of a failed update, raised after the ready indexes.
         self._error: BaseException | None = None
+        # The error from the source, raised after all pending updates have finished.
         self._source_error: BaseException | None = None
         self._ended = False
         self._closed = False
@@ -391,14 +393,14 @@ class UpdatesStream(Stream[int]):
             await self._source.close()
 
     async def _fill(self) -> None:
-        """Send available updates until ``in_flight`` of them are pending."""
+        """Send available updates until ``in_flight`` updates are pending."""
         pipeline, source = self._pipeline, self._source
-        while self._count < self._in_flight and not pipeline.has_ended and not self._closed:
+        while self._count < self._in_flight and not pipeline.is_stopped and not self._closed:
             try:
                 item = source.next(pipeline.signal.set)
                 if item is NOT_READY:
                     return
-                update = self._make(item)
+                update = self._make_update(item)
                 if not self._limit.take(len(update[1])):
                     await self._acquire_capacity(update, item)
                 pipeline.put(update)

@@ -17,7 +17,7 @@ from zmqraft.protocol.request_id import new_request_id, new_request_ids
 
 #: Maximum data size of a batch, in bytes. A single update may be larger.
 _SIZE_MAX = 256 * 1024
-#: Updates can share a batch if their deadlines are within this many seconds. The batch uses the last one's deadline.
+#: Maximum spread of the deadlines within a batch, in seconds. The batch uses the last update's deadline.
 _DEADLINE_SPREAD_S = 0.01
 
 #: Request id (or None), data, deadline, and a context for `UpdateQueue.sink_for`. Tuples are cheaper than objects.
@@ -72,17 +72,17 @@ class UpdateQueue(ABC):
 
     def _take(self) -> list[Update]:
         """Remove and return the next batch."""
-        waiting, taken = self._updates, []
+        waiting, batch = self._updates, []
         with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
-            taken.append(waiting.popleft())
-            size, deadline = len(taken[0][1]), taken[0][2]
-            while waiting and len(taken) < self._count_max:
-                _, data, other, _ = waiting[0]
+            batch.append(waiting.popleft())
+            size, deadline = len(batch[0][1]), batch[0][2]
+            while waiting and len(batch) < self._count_max:
+                _, data, next_deadline, _ = waiting[0]
                 size += len(data)
-                if size > _SIZE_MAX or not deadline <= other <= deadline + _DEADLINE_SPREAD_S:
+                if size > _SIZE_MAX or not deadline <= next_deadline <= deadline + _DEADLINE_SPREAD_S:
                     break
-                taken.append(waiting.popleft())
-        return taken
+                batch.append(waiting.popleft())
+        return batch
 
     def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
         deadline = updates[-1][2]

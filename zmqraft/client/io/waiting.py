@@ -29,10 +29,10 @@ def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
     raise AssertionError("a coroutine of a blocking client has suspended")
 
 
-def next_item(reading: Coroutine[Any, Any, _T]) -> _T:
+def next_item(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Return the next item of an iteration, or raise StopIteration."""
     try:
-        return run(reading)
+        return run(coroutine)
     except StopAsyncIteration:
         raise StopIteration from None
 
@@ -63,15 +63,16 @@ class InFlightLimit:
     """
 
     def __init__(self, driver: Driver, count_max: int, size_max: int) -> None:
-        #: Number of updates in flight, and their total size.
+        #: Number of updates in flight.
         self.count = 0
+        #: Total size of the updates in flight, in bytes.
         self.size = 0
         self._driver = driver
         self._count_max = count_max
         self._size_max = size_max
         self._closed = False
         self._waiting: deque[_Waiter] = deque()
-        # Not a Condition: KeyboardInterrupt can occur between acquiring one and entering its block.
+        # Not a Condition: KeyboardInterrupt can occur between acquiring a Condition and entering the block.
         self._lock = threading.Lock()
 
     def take(self, size: int) -> bool:
@@ -102,8 +103,7 @@ class InFlightLimit:
                 self._check_open()
                 if not await waiter.signal.wait(deadline) and not waiter.is_admitted:
                     raise RequestTimeoutError(
-                        f"the update was not sent: {self.count} updates ({self.size} bytes) were still in flight when"
-                        " it timed out"
+                        f"the update was not sent: timed out with {self.count} updates ({self.size} bytes) in flight"
                     )
         except BaseException:
             self._abandon(waiter)
@@ -196,14 +196,14 @@ class ItemQueue(Generic[_T]):
             ended = self.ended  # read this first, because the last item may arrive between the two checks
             if self._items:
                 item = self._items.popleft()
-                self._taken(item)
+                self._on_consume(item)
                 return item
             if ended:
                 raise self._error or StopAsyncIteration
             if not await self._signal.wait(deadline) and not self._items:
                 raise RequestTimeoutError(f"nothing arrived within {timeout} s")
 
-    def _taken(self, item: _T) -> None:
+    def _on_consume(self, item: _T) -> None:
         """Handle the consumption of an item. For subclasses to override."""
 
 
@@ -216,10 +216,10 @@ class FeedQueue(ItemQueue[_T]):
         self._size_of = size_of
         # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
         self._report_size = max(buffer_size_max // 4, 1)
-        self._taken_size = 0
+        self._consumed_size = 0
 
-    def _taken(self, item: _T) -> None:
-        self._taken_size += self._size_of(item)
-        if self._taken_size >= self._report_size and self.feed is not None:
-            size, self._taken_size = self._taken_size, 0
+    def _on_consume(self, item: _T) -> None:
+        self._consumed_size += self._size_of(item)
+        if self._consumed_size >= self._report_size and self.feed is not None:
+            size, self._consumed_size = self._consumed_size, 0
             self._driver.call_if_open(partial(self.feed.consumed, size))

@@ -29,9 +29,9 @@ from zmqraft.errors import NotSupportedError, OutOfOrderError, RemoteProtocolErr
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, Position, Received, SnapshotChunk, encode_position
 from zmqraft.protocol.schema import Protocols
 
-#: Peers drop a stream that is idle for REQUEST_ENTRIES_TTL_MS, so the client restarts it after this many seconds.
+#: Idle time after which the client restarts a stream, in seconds. Peers drop it after REQUEST_ENTRIES_TTL_MS.
 _IDLE_S = 0.8 * REQUEST_ENTRIES_TTL_MS / 1000
-#: Buffered bytes at which a peer that ignores flow control is stopped. Five replies of maximum size stay below it.
+#: Maximum buffered bytes, in case a peer ignores flow control. Large enough for five replies of maximum size.
 _BUFFER_SIZE_MAX = 64 * 1024 * 1024
 #: Memory overhead per item, in bytes. It dominates when items are small.
 ITEM_OVERHEAD = 256
@@ -90,7 +90,7 @@ class EntriesRequest(Request):
         if status == ENTRIES_NOT_LEADER:
             leader_id = decode_leader_id(value)
             self._streaming = False
-            session.not_leader(self, leader_id, now)
+            session.on_not_leader(self, leader_id, now)
             return
         self._active_at = now
         try:
@@ -98,7 +98,7 @@ class EntriesRequest(Request):
         except OutOfOrderError as error:
             session.fail(self, error)
             return
-        self._act(received, status, session, now)
+        self._handle_received(received, status, session, now)
 
     def consumed(self, session: RequestContext, now: float) -> None:
         """Acknowledge the oldest unconsumed item."""
@@ -116,7 +116,7 @@ class EntriesRequest(Request):
         if self._streaming and not self._buffered:
             session.await_reply(self, now)
 
-    def ended(self, session: RequestContext) -> None:
+    def on_remove(self, session: RequestContext) -> None:
         self._stop(session)
 
     def timeout_message(self) -> str:
@@ -129,7 +129,7 @@ class EntriesRequest(Request):
             return self.flow.receive_chunk(value, index, parts)
         raise RemoteProtocolError(f"RequestEntries reply: unknown status {status}")
 
-    def _act(self, received: Received, status: int, session: RequestContext, now: float) -> None:
+    def _handle_received(self, received: Received, status: int, session: RequestContext, now: float) -> None:
         if received.item is not None:
             size = item_size(received.item)
             self._buffered.append((size, received.acknowledgement))
@@ -206,7 +206,7 @@ def _prepare_read(request: Request, session: RequestContext, now: float) -> bool
     """Implement `Request.prepare` for requests that need a read index.
 
     zmq-raft peers pass unknown messages to their state machine, which may never reply. So on each new connection, the
-    client sends Capabilities followed by RequestConfig. Every peer replies to the latter, and replies arrive in order.
+    client sends Capabilities followed by RequestConfig. All peers reply to RequestConfig, and replies are ordered.
     If the configuration arrives first, the peer does not support ReadIndex, and the request fails. It never falls back
     to a potentially stale read.
     """
@@ -225,12 +225,12 @@ def _receive_read_index(request: Request, frames: Sequence[bytes], session: Requ
     if request.frames[1] == READ_INDEX:
         index, leader_id = Protocols.READ_INDEX.decode_response(frames)
         if index is None:
-            session.not_leader(request, decode_leader_id(leader_id), now)
+            session.on_not_leader(request, decode_leader_id(leader_id), now)
         return None if index is None else int(index)
     if len(frames) >= _CONFIG_FRAMES:
         info = decode_cluster_info(frames)
         if not info.is_leader:
-            session.not_leader(request, info.leader_id, now)
+            session.on_not_leader(request, info.leader_id, now)
             return None
     elif Protocols.CAPABILITIES.decode_response(frames)[1]:
         session.read_index_link = session.link

@@ -21,7 +21,7 @@ _PROBLEMS_MAX = 5
 class LeaderSearch:
     """The known peers, in probe order.
 
-    They consist of the seeds, which are permanent, and the members in the latest configuration that a peer has sent.
+    The list contains the seeds, which are permanent, and the members of the last configuration received.
     """
 
     def __init__(self, seeds: Sequence[tuple[str | None, str]]) -> None:
@@ -55,7 +55,7 @@ class LeaderSearch:
         self._order[:0] = dict.fromkeys(url for _, url in seeds if url not in self._order)
 
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
-        """Replace the known configuration with one that a peer has sent, ignoring unusable URLs."""
+        """Replace the known members with the members that a peer has reported, ignoring unusable URLs."""
         current = {}
         for peer_id, text in list(peers)[:PEERS_MAX]:
             with contextlib.suppress(ConfigurationError):
@@ -77,23 +77,23 @@ class LeaderSearch:
         self._responded = {}
         self._problems = {}
         self._unresponsive = set() if suspect is None else {suspect}
-        self._skipped = self._unless_all(self._unresponsive)
+        self._skipped = self._skippable(self._unresponsive)
 
     def next(self, leader_id: str | None = None) -> str | None:
         """Return the URL to probe next, or None at the end of the pass. ``leader_id`` is the last peer's hint."""
-        named = self._url_by_id.get(leader_id) if leader_id is not None else None
-        if named is not None and named not in self._probed:
-            return self._take(named)
+        hinted_url = self._url_by_id.get(leader_id) if leader_id is not None else None
+        if hinted_url is not None and hinted_url not in self._probed:
+            return self._take(hinted_url)
         for url in self._order:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
         return None
 
-    def responded(self, url: str) -> None:
+    def on_response(self, url: str) -> None:
         """Record that a peer has responded."""
         self._responded[url] = True
 
-    def timed_out(self, url: str, problem: str | None = None) -> None:
+    def on_timeout(self, url: str, problem: str | None = None) -> None:
         """Record that a peer did not respond.
 
         The next pass probes it only if another peer reports it as the leader, so that the client does not wait for a
@@ -105,8 +105,8 @@ class LeaderSearch:
             self._problems[url] = problem
 
     def next_pass(self) -> None:
-        """Start the next pass, which skips the peers that timed out in this one."""
-        self._skipped = self._unless_all(self._unresponsive)
+        """Start the next pass, which skips the peers that timed out in the current pass."""
+        self._skipped = self._skippable(self._unresponsive)
         self._probed = set()
         self._unresponsive = set()
 
@@ -121,9 +121,9 @@ class LeaderSearch:
             return "; ".join([*self._problems.values()][:_PROBLEMS_MAX]) or None
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
         missing = [ids.get(url, split_key(url)[0]) for url, responded in self._responded.items() if not responded]
-        return "there is no leader" + (f"; no response from {', '.join(sorted(missing))}" if missing else "")
+        return "the cluster has no leader" + (f"; no response from {', '.join(sorted(missing))}" if missing else "")
 
-    def _unless_all(self, urls: set[str]) -> set[str]:
+    def _skippable(self, urls: set[str]) -> set[str]:
         return set(urls) if any(url not in urls for url in self._order) else set()
 
     def _take(self, url: str) -> str:

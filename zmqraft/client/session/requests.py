@@ -38,7 +38,7 @@ from zmqraft.protocol.request_id import new_request_id, request_id_age_s
 from zmqraft.protocol.schema import FramesProtocol, Protocols
 from zmqraft.protocol.url import NO_KEY, with_key
 
-#: If the leader rejects a request id younger than this as expired, the clocks are skewed.
+#: Maximum age of a fresh request id, in seconds. If the leader rejects a fresh id as expired, the clocks are skewed.
 _FRESH_ID_AGE_S: Final = 60.0
 #: Message types that peers ignore unless the message id is a valid request id.
 _WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE, CONSUMER_UPDATE)
@@ -53,7 +53,7 @@ class ClusterInfo:
 
     Attributes:
         is_leader: Whether the responding peer is the leader.
-        leader_id: The id of the leader, or None if the peer does not know one.
+        leader_id: The id of the leader, or None if unknown.
         peers: All members, as ``(id, url)`` pairs. For a client with keys, the URLs include the members' public keys.
         cluster_id: The unique id of the cluster. None if it is not assigned yet, or if the peer runs zmq-raft.
     """
@@ -70,7 +70,7 @@ class LogInfo:
 
     Attributes:
         is_leader: Whether the responding peer is the leader.
-        leader_id: The id of the leader, or None if the peer does not know one.
+        leader_id: The id of the leader, or None if unknown.
         term: The peer's current term.
         first_index: The index of the first entry after the snapshot.
         last_applied: The index of the last entry applied to the state machine.
@@ -106,7 +106,7 @@ class SessionCounters:
         malformed_replies: Replies that were dropped because they were invalid.
         retransmits: Requests sent again on the same connection.
         searches: Timeouts that caused a leader search or, for a single-peer client, a reconnect.
-        leaders: How many times a leader was found.
+        leaders: Successful leader searches.
     """
 
     unknown_replies: int = 0
@@ -165,7 +165,7 @@ class IdleDeadline(float):
 
 
 class Liveness(enum.Enum):
-    """What proves that the leader is alive when a reply is overdue."""
+    """The evidence that the leader is alive while a reply is overdue."""
 
     #: A recent commit. "Accepted" is not enough: a leader that is partitioned from its followers sends that too.
     COMMITS = enum.auto()
@@ -187,11 +187,11 @@ class RequestContext(Protocol):
     read_index_link: int
 
     def finish(self, request: Request, result: object) -> None: ...
-    def committed(self, request: Request, index: int, now: float) -> None: ...
+    def on_commit(self, request: Request, index: int, now: float) -> None: ...
     def fail(self, request: Request, error: Exception) -> None: ...
     def cancel(self, request: Request) -> bool: ...
-    def replace(self, request: Request, others: Sequence[Request], now: float) -> None: ...
-    def not_leader(self, request: Request, leader_id: str | None, now: float) -> None: ...
+    def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None: ...
+    def on_not_leader(self, request: Request, leader_id: str | None, now: float) -> None: ...
     def learn(self, peers: Sequence[tuple[str, str]]) -> None: ...
     def change_id(self, request: Request, frames: list[bytes]) -> None: ...
     def send(self, frames: list[bytes], request: Request | None = None) -> None: ...
@@ -206,11 +206,11 @@ class Request:
     Attributes:
         frames: The message, starting with its id. If the id is empty, the session assigns one.
         sink: Receives the outcome.
-        deadline: When the request times out, on the session's clock.
+        deadline: The time at which the request times out, on the session's clock.
         live: Whether the request is pending. The session maintains this and the following attributes.
-        touched_at: When the request was last sent or accepted.
-        number: Its position among all requests of the session.
-        sequence: Its position among all messages sent on the current connection.
+        touched_at: The time at which the request was last sent or accepted.
+        number: The request's position among all requests of the session.
+        sequence: The request's position among all messages sent on the current connection.
         duplicates: Other requests with the same id, which share its outcome.
     """
 
@@ -241,11 +241,11 @@ class Request:
         """Handle the frames of a reply, without the id. Raises RemoteProtocolError if they are malformed."""
         raise NotImplementedError
 
-    def ended(self, session: RequestContext) -> None:
+    def on_remove(self, session: RequestContext) -> None:
         """Clean up after the session has removed the request."""
 
     def unbatch(self) -> Sequence[Request]:
-        """Return one request per caller. That is only this request, unless it is a batch."""
+        """Return one request per caller. Only a batch has more than one."""
         return (self,)
 
     def abandon(self, session: RequestContext) -> None:
@@ -269,7 +269,7 @@ class UpdateRequest(Request):
     ) -> None:
         """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or the data is empty or not bytes."""
         if not data:
-            raise LocalProtocolError("the update is empty: send at least one byte, because peers ignore empty updates")
+            raise LocalProtocolError("update data must not be empty")
         frames = Protocols.REQUEST_UPDATE.encode_request(REQUEST_UPDATE, secret, data)
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
 
@@ -279,13 +279,13 @@ class UpdateRequest(Request):
             if reason is not None:
                 session.fail(self, DiskFullError(f"the leader refused the update: {reason}"))
             elif value is ABSENT:
-                session.fail(self, _expired(self))
+                session.fail(self, _expired_error(self))
             else:
-                session.not_leader(self, decode_leader_id(value), now)
+                session.on_not_leader(self, decode_leader_id(value), now)
         elif value is ABSENT:
             session.await_reply(self, now)  # accepted, but not committed yet
         else:
-            session.committed(self, _decode_index(value), now)
+            session.on_commit(self, _decode_index(value), now)
 
     def timeout_message(self) -> str:
         return (
@@ -301,13 +301,13 @@ class BatchSink(ResultSink, Protocol):
         """Record the request that carries the batch."""
 
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
-        """Assign a sink to each update of a batch that is being split. Return those that are not cancelled."""
+        """Assign a sink to each update of a batch that is being split. Return the uncancelled requests."""
 
 
 class BatchUpdateRequest(UpdateRequest):
     """Updates (an extension): a batch of updates in one message.
 
-    If the leader does not support batches or rejects this one, it is split into one request per update.
+    If the leader does not support batches or rejects the batch, it is split into one request per update.
     """
 
     __slots__ = ("_abandoned_count", "_count")
@@ -369,20 +369,20 @@ class ConfigUpdateRequest(Request):
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         status, value = Protocols.CONFIG_UPDATE.decode_response(frames)
         if status == CONFIG_NOT_LEADER:
-            session.not_leader(self, decode_leader_id(value), now)
+            session.on_not_leader(self, decode_leader_id(value), now)
         elif status == CONFIG_ACCEPTED and value is ABSENT:
             session.await_reply(self, now)  # accepted, but not committed yet
         elif status == CONFIG_ACCEPTED:
             index = _decode_index(value)
             if self.peers:
                 session.learn(self.peers)
-            session.committed(self, index, now)
+            session.on_commit(self, index, now)
         elif status == CONFIG_BAD:
-            session.fail(self, _refused(value))
+            session.fail(self, _refused_error(value))
         elif status == CONFIG_IN_PROGRESS:
             session.fail(self, ConfigUpdateInProgressError("another membership change is in progress: try again later"))
         elif status == CONFIG_EXPIRED:
-            session.fail(self, _expired(self))
+            session.fail(self, _expired_error(self))
         else:
             raise RemoteProtocolError(f"ConfigUpdate reply: unknown status {status}")
 
@@ -427,7 +427,7 @@ class ClusterInfoRequest(_Query):
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         info = decode_cluster_info(frames)
         if session.follows_leader and not info.is_leader:
-            session.not_leader(self, info.leader_id, now)
+            session.on_not_leader(self, info.leader_id, now)
         else:
             session.learn(info.peers)
             if session.has_keys:
@@ -446,12 +446,12 @@ class LogInfoRequest(_Query):
     arguments = ("",)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        is_leader, leader_id, *others = Protocols.REQUEST_LOG_STATUS.decode_response(frames)
-        if not isinstance(others[-2], dict):
-            others[-2] = {}  # a peer of zmq-raft
-        info = LogInfo(is_leader, decode_leader_id(leader_id), *others)
+        is_leader, leader_id, *values = Protocols.REQUEST_LOG_STATUS.decode_response(frames)
+        if not isinstance(values[-2], dict):
+            values[-2] = {}  # a zmq-raft peer
+        info = LogInfo(is_leader, decode_leader_id(leader_id), *values)
         if session.follows_leader and not info.is_leader:
-            session.not_leader(self, info.leader_id, now)
+            session.on_not_leader(self, info.leader_id, now)
         else:
             session.finish(self, info)
 
@@ -549,22 +549,19 @@ def _decode_index(value: object) -> int:
     return value
 
 
-def _expired(request: Request) -> RequestExpiredError:
+def _expired_error(request: Request) -> RequestExpiredError:
     """Return an error that distinguishes clock skew from an id that is really out of range."""
     age_s = request_id_age_s(request.id)
     if abs(age_s) < _FRESH_ID_AGE_S:
-        reason = "It is recent, so the clock of this host or of the leader is wrong. See the leader's log."
+        reason = "The id is recent; check the clocks of this host and the leader."
     elif age_s < 0:
         reason = f"Its timestamp is {-age_s:.0f} s ahead of this host's clock. Create ids with the current time."
     else:
-        reason = (
-            f"It is {age_s:.0f} s old, so the leader may have forgotten whether the update was applied. Check that "
-            "before you retry it with a new id."
-        )
+        reason = f"The id is {age_s:.0f} s old; check whether the update was applied before retrying with a new id."
     return RequestExpiredError(f"the leader refused request id {request.id.hex()}. {reason}")
 
 
-def _refused(value: object) -> ConfigUpdateRefusedError:
+def _refused_error(value: object) -> ConfigUpdateRefusedError:
     if not isinstance(value, dict):
         raise RemoteProtocolError(
             f"ConfigUpdate reply: expected a map with name and message as the error, not {value!r:.100}"

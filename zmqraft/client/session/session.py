@@ -4,27 +4,27 @@ The blocking and asyncio clients drive the same `ClientSession`. The driver must
 
 1. Keep one connection to ``session.url`` (none while that is None), and open a new one whenever ``session.link``
    changes. It must not reconnect silently: the session resends all requests, in their original order, after a timeout
-   or when `connected` reports a new connection.
-2. Send what `next_frames` returns, then call `sent`. If the socket would block, try again later.
+   or when `on_connect` reports a new connection.
+2. Send what `next_frames` returns, then call `mark_sent`. If the socket would block, try again later.
 3. Pass every message from the current connection to `receive`, and call `tick` no later than `next_time`.
-4. Keep a connection to each URL in ``session.others``. Send what `take_poll` returns over them in round-robin order,
-   and pass the replies to `receive_hint`.
+4. Keep a connection to each URL in ``session.poll_urls``. Send what `take_poll` returns over these connections in
+   round-robin order, and pass the replies to `receive_poll_reply`.
 
-It may also report connection events with `connected`, `refused` and `progressed`. Times are in seconds on any monotonic
-clock. Sinks are called from within these methods.
+It may also report connection events with `on_connect`, `on_connection_failure` and `on_progress`. Times are in seconds
+on any monotonic clock. Sinks are called from within these methods.
 
-Leader discovery: the session is IDLE until it has a request. It then probes one peer at a time (PROBING). If none is
-the leader, it waits for the grace delay and starts over (PAUSED). Once it has found the leader, it sends all requests
-there (READY), until the leader times out or replies "not the leader". A single-peer session is READY from its first
+Leader discovery: the session is IDLE until it has a request. It then probes one peer at a time (PROBING). If no peer
+is the leader, it waits for the grace delay and starts over (PAUSED). Once it has found the leader, it sends all
+requests there (READY), until the leader times out or rejects them. A single-peer session is READY from its first
 request on, and reconnects to the same peer instead of searching.
 
 An overdue reply does not always mean that the leader has failed; `Liveness` defines what else proves it alive. An
-update that is merely queued at the leader is not retransmitted unless a later one has already committed.
+update that is merely queued at the leader is not retransmitted unless a later update has already committed.
 
 A cluster elects a new leader in about half the RPC timeout, so the session reacts before that timeout expires. If the
 leader is slower than usual, the session probes it. A healthy leader replies at once, even while an update is slow.
-Otherwise the session polls the other peers over separate connections until one of them reports a new leader. It keeps
-the first connection meanwhile, because the old leader may only be slow.
+Without a reply, the session polls the other peers over separate connections until one reports a new leader. It keeps
+the leader connection meanwhile, because the old leader may only be slow.
 
 Timeouts adapt to the link. They grow by the duration of the handshake, and do not run while a partial message is being
 transferred. Before abandoning a leader, the session also allows for the size of its requests, and backs off if the same
@@ -78,16 +78,18 @@ _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
 _REPORTED_MAX = 16
 #: Maximum number of peers to poll for a new leader.
-_OTHERS_MAX = 5
+_POLLED_PEERS_MAX = 5
 #: Message id of polls. They use separate connections, so replies need no matching.
-_HINT_ID = b"\x01"
+_POLL_ID = b"\x01"
 #: Frames in an "access denied" reply: id, marker, reason.
 _DENIED_FRAMES = 3
-#: Requests of at least ``_LARGE_SIZE`` bytes get extra time, assuming ``_TRANSFER_RATE_MIN`` bytes per second.
+#: Minimum size of a request that is allowed extra transfer time, in bytes.
 _LARGE_SIZE = 64 * 1024
+#: Transfer rate assumed for large requests, in bytes per second.
 _TRANSFER_RATE_MIN = 500_000
-#: Maximum backoff for requests and for probes, as multiples of the RPC timeout.
+#: Maximum request backoff, as a multiple of the RPC timeout.
 _BACKOFF_MAX = 16
+#: Maximum probe backoff, as a multiple of the RPC timeout.
 _PROBE_BACKOFF_MAX = 4
 
 
@@ -106,16 +108,16 @@ class _Deadlines:
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Request]] = []
-        self._added = 0
-        self._sweep_at = _SWEEP_MIN
+        self._added_count = 0
+        self._sweep_size = _SWEEP_MIN
 
     def add(self, request: Request, deadline: float) -> None:
         """Add a live request."""
-        self._added += 1
-        heapq.heappush(self._heap, (deadline, self._added, request))
-        if len(self._heap) >= self._sweep_at:
+        self._added_count += 1
+        heapq.heappush(self._heap, (deadline, self._added_count, request))
+        if len(self._heap) >= self._sweep_size:
             self._heap = sorted(item for item in self._heap if item[2].live)
-            self._sweep_at = max(2 * len(self._heap), _SWEEP_MIN)
+            self._sweep_size = max(2 * len(self._heap), _SWEEP_MIN)
 
     def next_time(self) -> float:
         """Return the earliest deadline, or infinity if there is none."""
@@ -162,16 +164,16 @@ class ClientSession:
         self.read_index_link = 0
         #: Whether the leader is known to support the zmqraft extensions.
         self.is_zmqraft = False
-        #: URLs to poll for a new leader while the current one is unresponsive.
-        self.others: tuple[str, ...] = ()
+        #: URLs to poll for a new leader while the current leader is unresponsive.
+        self.poll_urls: tuple[str, ...] = ()
         self.counters = SessionCounters()
         #: The highest log index of a successful update.
         self.last_update_index = 0
         #: Cluster id of the first leader that responded. The client never switches to another cluster.
         self.cluster_id: str | None = None
-        #: URLs by peer id that override the advertised ones.
+        #: URLs by peer id that override the advertised URLs.
         self.local_urls: dict[str, str] = {}
-        self._reported: set[tuple[tuple[str, str], ...]] = set()
+        self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
         self.closed = False
         #: Why the peer does not respond, if known. Included in timeout errors.
         self.problem: str | None = None
@@ -184,8 +186,10 @@ class ClientSession:
         self._has_probe_timed_out = False
         #: The peer that ``_backoff`` applies to.
         self._timed_out_url: str | None = None
-        #: When the connection last made progress without a response, and until when overdue requests get more time.
-        self._progress_at = self._extended_until = -math.inf
+        #: Time of the last partial transfer or handshake on the connection.
+        self._progress_at = -math.inf
+        #: Extended deadline for overdue requests.
+        self._extended_until = -math.inf
         #: Like ``_progress_at``, but without reconnect handshakes, which a hung peer also completes.
         self._transfer_at = -math.inf
         self._connected_at = math.inf
@@ -196,10 +200,8 @@ class ClientSession:
         #: Whether the peer URLs include public keys.
         self.has_keys = self._peers.has_keys
         self._phase = _Phase.IDLE
-        self._phase_ends = math.inf
-        self._next_id = 0
-        #: Number of requests started so far.
-        self._started = 0
+        self._phase_deadline = math.inf
+        self._next_id = self._started_count = 0
         #: The callers' requests by message id, in start order.
         self._requests: dict[bytes, Request] = {}
         #: Pending probes by message id.
@@ -207,7 +209,7 @@ class ClientSession:
         #: Requests that await a reply, ordered by ``touched_at``.
         self._waiting: OrderedDict[bytes, Request] = OrderedDict()
         self._deadlines = _Deadlines()
-        #: Messages to send. Those of finished requests are skipped.
+        #: Messages to send. A message is skipped if its request has finished.
         self._outbox: deque[tuple[Request | None, list[bytes]]] = deque()
         self._sequence = 0
         self._overtaken_below = 0
@@ -217,9 +219,9 @@ class ClientSession:
         self._committed_at = -math.inf
         self._heartbeat_at = math.inf
         self._poll_interval_s = timeout * _POLL_INTERVAL_RATIO if follows_leader else math.inf
-        #: How long the leader may be unresponsive before it is probed.
+        #: Delay before an unresponsive leader is probed, in seconds.
         self._poll_delay_s = self._poll_interval_s
-        #: When to probe or poll next, if a reply is still outstanding by then.
+        #: Time of the next probe or poll, if a reply is still outstanding by then.
         self._poll_at = math.inf
         self._poll: list[bytes] | None = None
 
@@ -242,8 +244,8 @@ class ClientSession:
             return
         request.live = True
         if not request.number:
-            self._started += 1
-            request.number = self._started
+            self._started_count += 1
+            request.number = self._started_count
         if request.deadline < math.inf:
             self._deadlines.add(request, request.deadline)
         if request.id in self._requests:
@@ -276,7 +278,7 @@ class ClientSession:
             )
 
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
-        """Replace all known peers, and disconnect from the current one if it is not among the new seeds."""
+        """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
         self._peers = LeaderSearch(peers)
         self.has_keys = self._peers.has_keys
         if self._phase is not _Phase.IDLE and self.url not in self._peers.urls:
@@ -293,7 +295,7 @@ class ClientSession:
             self._rediscover(now)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
-        """Record the members that a peer reports, and switch to its leader if that is a different one."""
+        """Record the members that a peer reports, and switch to its leader if the leader has changed."""
         self.learn(peers)
         url = None if leader_id is None else self._peers.url_of(leader_id)
         if self._phase is not _Phase.IDLE and url is not None and url != self.url:
@@ -317,7 +319,7 @@ class ClientSession:
         # Allow twice the latency of this reply, so that probes do not add load to a busy leader.
         self._poll_delay_s = max(2 * (now - request.touched_at), self._poll_interval_s)
         self._poll_at = now + self._poll_delay_s
-        self.others = ()
+        self.poll_urls = ()
         is_prompt = self._backoff > 1 and request.id in self._requests and now < request.touched_at + self._timeout_s
         try:
             request.receive(frames[1:], self, now)
@@ -328,15 +330,15 @@ class ClientSession:
             if is_prompt and request.id not in self._waiting:
                 self._backoff = 1
 
-    def connected(self, setup_s: float, now: float, *, again: bool = False) -> None:
+    def on_connect(self, setup_s: float, now: float, *, is_reconnect: bool = False) -> None:
         """Record that the connection to ``url`` is established.
 
         Args:
             setup_s: Duration of the TCP and ZeroMQ handshakes, in seconds.
             now: The current time.
-            again: Whether this is a reconnect. If so, ``link`` is incremented and refers to this connection.
+            is_reconnect: Whether this is a reconnect. If so, ``link`` is incremented and refers to this connection.
         """
-        if again:
+        if is_reconnect:
             self._connect(self.url)
             if self.follows_leader:
                 self._peers.begin(None)
@@ -345,18 +347,18 @@ class ClientSession:
                 self._become_ready(now)
         self._timeout_s = self._base_timeout_s + setup_s
         self._connected_at = now
-        self.progressed(now)
+        self.on_progress(now)
 
-    def progressed(self, at: float) -> None:
-        """Record that part of a handshake or message was transferred at time ``at``, which restarts timeouts."""
-        if at > self._progress_at:
-            self._progress_at = at
-            if self.link == 1 or at > self._connected_at:
-                self._transfer_at = at
+    def on_progress(self, progress_at: float) -> None:
+        """Record that part of a handshake or message was transferred at ``progress_at``, which restarts timeouts."""
+        if progress_at > self._progress_at:
+            self._progress_at = progress_at
+            if self.link == 1 or progress_at > self._connected_at:
+                self._transfer_at = progress_at
             if self._phase is _Phase.PROBING:
-                self._phase_ends = max(self._phase_ends, at + self._timeout_s)
+                self._phase_deadline = max(self._phase_deadline, progress_at + self._timeout_s)
 
-    def refused(self, now: float) -> None:
+    def on_connection_failure(self, now: float) -> None:
         """Record that the current connection has failed. During discovery, move on to the next peer.
 
         If it was the connection to the leader, polling finds a successor faster than a new search would.
@@ -364,7 +366,7 @@ class ClientSession:
         if self._phase is _Phase.PROBING:
             self._end_phase(now)
 
-    def receive_hint(self, frames: Sequence[bytes], now: float) -> None:
+    def receive_poll_reply(self, frames: Sequence[bytes], now: float) -> None:
         """Handle another peer's reply to a poll."""
         try:
             info = decode_cluster_info(frames[1:])
@@ -375,7 +377,7 @@ class ClientSession:
             self.follow(info.leader_id, info.peers, now)
 
     def take_poll(self) -> list[bytes] | None:
-        """Remove and return the poll to send to one of ``others``, if any."""
+        """Remove and return the poll to send to one of ``poll_urls``, if any."""
         poll, self._poll = self._poll, None
         return poll
 
@@ -389,7 +391,7 @@ class ClientSession:
             outbox.popleft()
         return None
 
-    def sent(self) -> None:
+    def mark_sent(self) -> None:
         """Remove the message that `next_frames` returned, once the socket has accepted it."""
         request, _ = self._outbox.popleft()
         if request is not None:
@@ -398,7 +400,7 @@ class ClientSession:
 
     def next_time(self) -> float | None:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
-        times = [self._phase_ends]
+        times = [self._phase_deadline]
         if self._phase is _Phase.READY:
             times.append(self._heartbeat_at if not self._needs_probe else -math.inf)
             if self._waiting:
@@ -431,7 +433,7 @@ class ClientSession:
                 self._search(None, None, now)
         elif self._phase is _Phase.READY:
             self._tick_ready(now)
-        elif now >= self._phase_ends:
+        elif now >= self._phase_deadline:
             self._has_probe_timed_out |= self._phase is _Phase.PROBING
             self._end_phase(now)
 
@@ -449,22 +451,22 @@ class ClientSession:
         self.closed = True
         self._disconnect()
         for request in list(self._requests.values()):
-            for each in [request, *(request.duplicates or ())]:
-                self._fail_one(each, error or ClosedError("the client was closed while the request was pending"))
+            for item in [request, *(request.duplicates or ())]:
+                self._fail_one(item, error or ClosedError("the client was closed while the request was pending"))
 
     # --- reply handling, called by requests -------------------------------------------------------------------------
 
     def finish(self, request: Request, result: object) -> None:
         """Complete a request and its duplicates with a result."""
-        for ended in self._end(request):
-            ended.sink.set_result(result)
+        for finished in self._end(request):
+            finished.sink.set_result(result)
 
     def learn(self, peers: Sequence[tuple[str, str]]) -> None:
         """Record the cluster members, as pairs of id and URL, for later searches."""
         if self.follows_leader:
             self._peers.learn((peer_id, self.local_urls.get(peer_id, url)) for peer_id, url in peers)
 
-    def committed(self, request: Request, index: int, now: float) -> None:
+    def on_commit(self, request: Request, index: int, now: float) -> None:
         """Complete a request whose success proves that the leader can commit."""
         self._committed_at = now
         self.last_update_index = max(self.last_update_index, index)
@@ -474,10 +476,10 @@ class ClientSession:
 
     def fail(self, request: Request, error: Exception) -> None:
         """Fail a request and its duplicates with an error."""
-        for ended in self._end(request):
-            ended.sink.set_exception(error)
+        for finished in self._end(request):
+            finished.sink.set_exception(error)
 
-    def not_leader(self, request: Request, leader_id: str | None, now: float) -> None:
+    def on_not_leader(self, request: Request, leader_id: str | None, now: float) -> None:
         """Search for the leader, starting with ``leader_id``. A single-peer session fails the request instead."""
         if not self.follows_leader:
             self.fail(request, NotLeaderError(leader_id))
@@ -506,12 +508,12 @@ class ClientSession:
         if self._phase is _Phase.READY:
             self._outbox.append((request, frames))
 
-    def replace(self, request: Request, others: Sequence[Request], now: float) -> None:
-        """Remove a request without calling its sink, and start ``others`` in its position."""
+    def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None:
+        """Remove a request without calling its sink, and start ``replacements`` in its position."""
         self._remove(request)
-        for other in others:
-            other.number = request.number
-            self.start(other, now)
+        for replacement in replacements:
+            replacement.number = request.number
+            self.start(replacement, now)
 
     def resend(self, request: Request, now: float) -> None:
         """Send a request again, now or as soon as there is a leader."""
@@ -520,9 +522,9 @@ class ClientSession:
 
     def await_reply(self, request: Request, now: float) -> None:
         """Restart the RPC timeout of a request."""
-        question_at = now + self._poll_delay_s
-        if question_at < self._poll_at or not self._waiting:
-            self._poll_at = question_at
+        poll_at = now + self._poll_delay_s
+        if poll_at < self._poll_at or not self._waiting:
+            self._poll_at = poll_at
         request.touched_at = now
         self._waiting[request.id] = request
         self._waiting.move_to_end(request.id)
@@ -564,17 +566,17 @@ class ClientSession:
         if not request.live:
             return
         request.live = False
-        holder = self._requests.get(request.id)
-        if holder is not request:
-            if holder is not None and holder.duplicates is not None and request in holder.duplicates:
-                holder.duplicates.remove(request)
+        original = self._requests.get(request.id)
+        if original is not request:
+            if original is not None and original.duplicates is not None and request in original.duplicates:
+                original.duplicates.remove(request)
             return
         if request.duplicates:
             self._promote_duplicate(request, request.duplicates)
             return
         del self._requests[request.id]
         self._waiting.pop(request.id, None)
-        request.ended(self)
+        request.on_remove(self)
 
     def _note_missing_reply(self, request: Request) -> None:
         """Schedule a probe if a request is abandoned while its reply is outstanding.
@@ -593,7 +595,7 @@ class ClientSession:
         self._requests[request.id] = successor
         if request.id in self._waiting:
             self._waiting[request.id] = successor
-        self._outbox = deque((successor if each is request else each, frames) for each, frames in self._outbox)
+        self._outbox = deque((successor if item is request else item, frames) for item, frames in self._outbox)
 
     # --- leader discovery -------------------------------------------------------------------------------------------
 
@@ -615,8 +617,8 @@ class ClientSession:
         self._sequence = self._overtaken_below = 0
         self._needs_probe = False
         self._poll_delay_s = self._poll_interval_s
-        self.others = ()
-        self._phase_ends = math.inf
+        self.poll_urls = ()
+        self._phase_deadline = math.inf
 
     def _disconnect(self) -> None:
         self._connect(None)
@@ -640,8 +642,8 @@ class ClientSession:
         self._connect(url)
         if url is None:
             self._phase = _Phase.PAUSED
-            self._phase_ends = now + self._grace_delay_s
-            # If every peer times out, the link may just be slow. If one responds, the others are probably down.
+            self._phase_deadline = now + self._grace_delay_s
+            # If every peer times out, the link may just be slow. If one responds, the rest are probably down.
             if self._has_probe_timed_out and not self._peers.has_responses:
                 self._probe_backoff = min(2 * self._probe_backoff, _PROBE_BACKOFF_MAX)
             self._has_probe_timed_out = False
@@ -650,7 +652,7 @@ class ClientSession:
 
     def _probe(self, now: float) -> None:
         self._phase = _Phase.PROBING
-        self._phase_ends = now + self._timeout_s * self._probe_backoff
+        self._phase_deadline = now + self._timeout_s * self._probe_backoff
         self._send_probe(now)
 
     def _send_probe(self, now: float) -> Request:
@@ -669,10 +671,10 @@ class ClientSession:
             self._peers.next_pass()
             self._probe_next(None, now)
         elif self.url is not None:
-            self._peers.timed_out(self.url, self.diagnose())
+            self._peers.on_timeout(self.url, self.diagnose())
             self._probe_next(None, now)
 
-    def probed(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
+    def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
         """Handle the reply to a probe. Raises RemoteProtocolError if it is malformed."""
         info = decode_cluster_info(frames)
         del self._probes[probe.id]
@@ -687,7 +689,7 @@ class ClientSession:
             self.cluster_id = self.cluster_id or info.cluster_id
         if self._phase is _Phase.PROBING:
             if self.url is not None:
-                self._peers.responded(self.url)
+                self._peers.on_response(self.url)
             if now < probe.touched_at + self._base_timeout_s:
                 self._probe_backoff = 1
             if info.is_leader:
@@ -704,12 +706,12 @@ class ClientSession:
         """Return whether the peer belongs to a different cluster than this client, and log that once."""
         if None in (info.cluster_id, self.cluster_id) or info.cluster_id == self.cluster_id:
             return False
-        if info.peers not in self._reported and len(self._reported) < _REPORTED_MAX:
-            self._reported.add(info.peers)
+        if info.peers not in self._reported_clusters and len(self._reported_clusters) < _REPORTED_MAX:
+            self._reported_clusters.add(info.peers)
             _log.warning(
-                "ignoring a peer of another cluster (members: %s): this client belongs to cluster %s, and the "
-                "peer to %s. Check the client's URLs. If the cluster was recreated, restart the client",
-                ", ".join(url for _, url in info.peers[:_OTHERS_MAX]),
+                "ignoring a peer of another cluster (members: %s): expected cluster %s, got %s; check the client's "
+                "URLs, or restart the client if the cluster was recreated",
+                ", ".join(url for _, url in info.peers[:_POLLED_PEERS_MAX]),
                 self.cluster_id,
                 info.cluster_id,
             )
@@ -717,7 +719,7 @@ class ClientSession:
 
     def _become_ready(self, now: float) -> None:
         self._phase = _Phase.READY
-        self._phase_ends = math.inf
+        self._phase_deadline = math.inf
         self._heartbeat_at = now + self._members_interval_s
         if self.url != self._timed_out_url:
             self._backoff = 1
@@ -767,9 +769,9 @@ class ClientSession:
     def _time_out(self, request: Request, now: float) -> None:
         """Abandon the connection, unless the backoff or a large request allows more time."""
         allowed_s = self._timeout_s * self._backoff + max(map(_transfer_time_s, self._waiting.values()))
-        until = max(request.touched_at, self._progress_at) + allowed_s
-        if until > now:
-            self._extended_until = min(until, now + self._timeout_s)
+        deadline = max(request.touched_at, self._progress_at) + allowed_s
+        if deadline > now:
+            self._extended_until = min(deadline, now + self._timeout_s)
             self._poll_at = min(self._poll_at, now + self._poll_interval_s)
             return
         self._timed_out_url, self._backoff = self.url, min(2 * self._backoff, _BACKOFF_MAX)
@@ -780,8 +782,8 @@ class ClientSession:
     def _poll_for_leader(self, now: float) -> None:
         """Probe the leader. If a probe is already outstanding, poll the next of the other peers."""
         if self._probes or now < self._extended_until:
-            self.others = tuple(url for url in self._peers.urls if url != self.url)[:_OTHERS_MAX]
-            self._poll = [_HINT_ID, *_Probe(self.secret).frames[1:]]
+            self.poll_urls = tuple(url for url in self._peers.urls if url != self.url)[:_POLLED_PEERS_MAX]
+            self._poll = [_POLL_ID, *_Probe(self.secret).frames[1:]]
         else:
             self._check_leader(now)
         self._poll_at = now + self._poll_interval_s
@@ -808,4 +810,4 @@ class _Probe(ClusterInfoRequest):
     __slots__ = ()
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        cast(ClientSession, session).probed(self, frames, now)
+        cast(ClientSession, session).on_probe_reply(self, frames, now)

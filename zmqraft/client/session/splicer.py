@@ -11,22 +11,22 @@ from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 class Splicer:
     """A reorder buffer for entries. ``position`` is the index of the last entry or complete snapshot returned.
 
-    Published entries beyond a gap are buffered, up to ``buffer_size_max`` bytes or one larger message. The rest are
-    dropped, because they can be fetched later.
+    Published entries beyond a gap are buffered, up to ``buffer_size_max`` bytes or one larger message. Further
+    entries are dropped, because they can be fetched later.
     """
 
     def __init__(self, position: int, buffer_size_max: int) -> None:
         self.position = position
         #: The highest index that any peer is known to have applied.
         self.known_index = position
-        #: Sorted by index, all after the position, possibly with gaps.
+        #: Published batches after ``position``, sorted by index, possibly with gaps.
         self._buffered: deque[EntryBatch] = deque()
         self._buffered_size = 0
         self._buffer_size_max = buffer_size_max
 
     @property
     def behind(self) -> bool:
-        """Whether there are applied entries that have not been returned yet."""
+        """Whether any applied entries have not been returned yet."""
         return self.position < self.known_index
 
     @property
@@ -43,27 +43,27 @@ class Splicer:
         """Record that a peer has applied the entry at ``index``."""
         self.known_index = max(self.known_index, index)
 
-    def published(self, batch: EntryBatch) -> None:
+    def add_published(self, batch: EntryBatch) -> None:
         """Buffer published entries until `take` returns them."""
         self.observe_index(batch.last_index)
         end = self._buffered[-1].last_index if self._buffered else max(batch.first_index - 1, self.position)
-        new = batch.slice(end + 1, batch.last_index)
-        if new and (not self._buffered or self._buffered_size + new.size <= self._buffer_size_max):
-            self._buffered.append(new)
-            self._buffered_size += new.size
+        unseen = batch.slice(end + 1, batch.last_index)
+        if unseen and (not self._buffered or self._buffered_size + unseen.size <= self._buffer_size_max):
+            self._buffered.append(unseen)
+            self._buffered_size += unseen.size
 
     def take(self) -> EntryBatch | None:
         """Return the next buffered entries, or None if there are none or a gap precedes them."""
         while self._buffered and self._buffered[0].first_index <= self.position + 1:
             batch = self._buffered.popleft()
             self._buffered_size -= batch.size
-            new = batch.slice(self.position + 1, batch.last_index)
-            if new:
-                self.position = new.last_index
-                return new
+            unseen = batch.slice(self.position + 1, batch.last_index)
+            if unseen:
+                self.position = unseen.last_index
+                return unseen
         return None
 
-    def fetched(self, item: EntriesItem) -> EntriesItem | None:
+    def add_fetched(self, item: EntriesItem) -> EntriesItem | None:
         """Return the new part of a fetched item, or None. Fetched items come in order, starting at the position."""
         if isinstance(item, SnapshotChunk):
             if item.index <= self.position:
@@ -72,9 +72,9 @@ class Splicer:
                 self.position = item.index
             self.observe_index(item.index)
             return item
-        new = item.slice(self.position + 1, item.last_index)
-        if not new or new.first_index != self.position + 1:
+        unseen = item.slice(self.position + 1, item.last_index)
+        if not unseen or unseen.first_index != self.position + 1:
             return None
-        self.position = new.last_index
-        self.observe_index(new.last_index)
-        return new
+        self.position = unseen.last_index
+        self.observe_index(unseen.last_index)
+        return unseen

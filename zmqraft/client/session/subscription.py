@@ -31,11 +31,11 @@ from zmqraft.protocol.url import parse_url, split_key
 
 _log = logging.getLogger("zmqraft.client")
 
-#: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires if there is no leader, or if the
+#: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires without a leader, or if the
 #: state machine does not publish. The subscriber then fetches entries once, and retries after one idle timeout.
 _QUERY_TIMEOUT_FACTOR = 5
 
-#: Interval between a consumer's progress reports, in seconds. Each one costs a log entry and a few disk writes.
+#: Interval between a consumer's progress reports, in seconds. Each report costs a log entry and a few disk writes.
 _REPORT_INTERVAL_S = 10.0
 #: Number of consecutive refused reports after which the subscriber fails.
 _REFUSALS_MAX = 30
@@ -48,14 +48,14 @@ class FeedSink(Protocol):
     """Receives the items of a `Feed`. The methods must not raise."""
 
     def put(self, item: Any, /) -> None:
-        """Receive an item. The sink must report its size to `Feed.consumed` later, possibly summed with others."""
+        """Receive an item. The sink must report its size to `Feed.consumed` later, alone or as part of a sum."""
 
     def set_exception(self, exception: BaseException, /) -> None:
         """Receive the error that ends the feed."""
 
 
 class Feed(Emitter, ABC):
-    """Base class of subscribers: selects the publisher for the SUB socket, handles its messages, and emits events."""
+    """A feed: the sans-I/O part of a subscriber. Selects the publisher, handles its messages, and emits events."""
 
     def __init__(self, session: ClientSession, sink: FeedSink, *, idle_timeout_s: float, buffer_size_max: int) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class Feed(Emitter, ABC):
         self.generation = 0
         self.url: str | None = None
         self.topic = session.secret
-        #: Number of messages that were malformed, or came from a cluster whose secret has this one as a prefix.
+        #: Number of messages that were malformed, or came from a cluster whose secret starts with ``topic``.
         self.malformed_messages = 0
         self._session = session
         self._sink = sink
@@ -81,12 +81,12 @@ class Feed(Emitter, ABC):
             self.malformed_messages += 1
             return
         self._received_at = now
-        self._received(message)
+        self._on_broadcast(message)
 
-    def progressed(self, at: float) -> None:
-        """Record that part of a message arrived at time ``at``, which restarts the idle timeout."""
-        if self._received_at is not None and at > self._received_at:
-            self._received_at = at
+    def on_progress(self, progress_at: float) -> None:
+        """Record that part of a message arrived at ``progress_at``, which restarts the idle timeout."""
+        if self._received_at is not None and progress_at > self._received_at:
+            self._received_at = progress_at
 
     @property
     def paused(self) -> bool:
@@ -110,7 +110,7 @@ class Feed(Emitter, ABC):
         self._sink.set_exception(error)
 
     @abstractmethod
-    def _received(self, message: Broadcast) -> None:
+    def _on_broadcast(self, message: Broadcast) -> None:
         """Handle a valid message."""
 
     @property
@@ -142,7 +142,7 @@ class PeerBroadcast(Feed):
     def paused(self) -> bool:
         return not self._has_capacity
 
-    def _received(self, message: Broadcast) -> None:
+    def _on_broadcast(self, message: Broadcast) -> None:
         if not self._emit_pulse(message):
             self._deliver(message, broadcast_size(message))
 
@@ -210,7 +210,7 @@ class Subscription(Feed):
         self.consumer = consumer
         #: The index up to which the consumer has processed the log.
         self.done_index = last_index
-        # The index that the cluster has stored, and the one in the pending report.
+        # The consumer's progress as stored by the cluster, and as sent in the pending report.
         self._stored_index = self._reported_index = -1
         self._report: _Outcome | None = None
         self._report_at = -math.inf
@@ -226,7 +226,7 @@ class Subscription(Feed):
         """The index of the last entry delivered to the sink."""
         return self._splicer.position
 
-    def _received(self, message: Broadcast) -> None:
+    def _on_broadcast(self, message: Broadcast) -> None:
         self._emit_pulse(message)
         self._has_last_index = True
         _, last_applied, batch = message
@@ -234,7 +234,7 @@ class Subscription(Feed):
             self._fetch_at = None
         self._splicer.observe_index(last_applied)
         if batch:
-            self._splicer.published(batch)
+            self._splicer.add_published(batch)
 
     def tick(self, now: float) -> None:
         if self._session.closed or self._has_ended:
@@ -285,7 +285,7 @@ class Subscription(Feed):
     def _handle_url(self, query: _Outcome, now: float) -> None:
         self._url_query = None
         self._received_at = now
-        # The first response needs no fetch, because the initial one is still running.
+        # The first response needs no fetch, because the initial fetch is still running.
         self._fetch_requested = self._fetch_requested or query.error is not None or self.generation > 0
         self._fetch_at = None
         if query.error is not None:
@@ -332,9 +332,8 @@ class Subscription(Feed):
 
     def _compacted_error(self, chunk: SnapshotChunk) -> CompactedError:
         return CompactedError(
-            f"entries {self.position + 1} to {chunk.index} were compacted before consumer {self.consumer!r} read them. "
-            f"To skip them, subscribe with last_index={chunk.index}. To receive the snapshot that replaced them, "
-            "subscribe without a consumer",
+            f"entries {self.position + 1} to {chunk.index} were compacted before consumer {self.consumer!r} read them; "
+            f"subscribe with last_index={chunk.index} to skip them, or without a consumer to receive the snapshot",
             chunk.index + 1,
         )
 
@@ -361,7 +360,7 @@ class Subscription(Feed):
             if self.consumer is not None and isinstance(chunk, SnapshotChunk) and chunk.index > self.position:
                 self._end(self._compacted_error(chunk))
                 return
-            item = self._splicer.fetched(fetch.items.popleft())
+            item = self._splicer.add_fetched(fetch.items.popleft())
             if item is not None:
                 self._deliver(item, item_size(item))
                 self._fetch_at = None
@@ -401,9 +400,8 @@ class _LengthCheck:
         if result.last_index < self._position:
             self.is_reported = True
             _log.warning(
-                "the log of the cluster ends at entry %d, but this subscriber starts after entry %d, so it "
-                "will miss the entries in between. If the cluster was restored or recreated, subscribe with "
-                "last_index=0",
+                "the cluster's log ends at entry %d, but this subscriber starts after entry %d and will miss entries; "
+                "if the cluster was restored or recreated, subscribe with last_index=0",
                 result.last_index,
                 self._position,
             )
@@ -444,10 +442,10 @@ def _decode_broadcast(frames: list[bytes], secret: bytes, entries: EntryBatch | 
         RemoteProtocolError: The message is malformed or has a different secret. SUB sockets match by prefix, so they
             also receive messages from a cluster with a longer secret.
     """
-    found, term, last_applied, entry_frames = Protocols.STATE_BROADCAST.decode_request(frames)
+    topic, term, last_applied, entry_frames = Protocols.STATE_BROADCAST.decode_request(frames)
     if entries is None:
         entries = EntryBatch.from_checked_frames(0, entry_frames)
-    if found != secret:
+    if topic != secret:
         raise RemoteProtocolError("the broadcast belongs to another cluster")
     if last_applied < len(entries):
         raise RemoteProtocolError(f"a broadcast cannot have {len(entries)} entries up to index {last_applied}")

@@ -240,8 +240,8 @@ class SimulatedConnection:
             self._step()
 
     def _receive_hint(self, frames: list[bytes]) -> None:
-        if self._session.others:
-            self._session.receive_hint(frames, self._process.now())
+        if self._session.poll_urls:
+            self._session.receive_poll_reply(frames, self._process.now())
             self._step()
 
     def _step(self) -> None:
@@ -255,11 +255,11 @@ class SimulatedConnection:
             self._target = "" if session.url is None else cluster.id_of(session.url)
         while self._target and (frames := session.next_frames()) is not None:
             cluster.network.send(self._name, self._target, [*frames])
-            session.sent()
-        if session.others and (poll := session.take_poll()) is not None:
+            session.mark_sent()
+        if session.poll_urls and (poll := session.take_poll()) is not None:
             # Approximates the round-robin of a DEALER socket.
             cluster.network.send(
-                self._others, cluster.id_of(session.others[int(now * 1000) % len(session.others)]), poll
+                self._others, cluster.id_of(session.poll_urls[int(now * 1000) % len(session.poll_urls)]), poll
             )
         self._schedule(now)
 
