@@ -238,7 +238,7 @@ class TestLimits:
     def test_update_waits_for_capacity(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             futures = [await client.submit_update(data) for data in numbers(10)]
-            with pytest.raises(RequestTimeoutError, match=r"not sent: 10 updates"):
+            with pytest.raises(RequestTimeoutError, match=r"not sent: timed out with 10 updates"):
                 await client.submit_update(b"too much", timeout=SHORT_S)
             waiting = asyncio.ensure_future(client.request_update(None, b"waits"))
             await asyncio.sleep(0)
