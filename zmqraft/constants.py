@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-#: The largest integer on the wire and on disk. JavaScript represents all integers up to here exactly.
+#: The largest integer on the wire and on disk. JavaScript represents all integers up to this value exactly.
 INTEGER_MAX: Final = 2**53 - 1
 #: The maximum term increase from one request, because anyone with the secret can send requests. Exhausting the terms
 #: then takes 2**43 requests.
@@ -77,8 +77,8 @@ TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 UPDATES: Final = b"zmqraft.updates"
 #: The maximum number of updates in a batch. Larger batches would defeat pipelining between clients and peers.
 UPDATES_MAX: Final = 512
-#: The placeholder client identity of updates that need no response: all but the last of a batch, and the local updates
-#: of peers, which find them in the log. No socket can have this identity.
+#: The placeholder client identity for updates that need no response: all but the last update of a batch, and local
+#: updates, whose outcome a peer reads from its log. No socket can have this identity.
 LOCAL_IDENTITY: Final = b"\0own"
 #: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"
@@ -120,7 +120,7 @@ ELECTION_TIMEOUT_MAX_MS: Final = 300
 ELECTION_TIMEOUT_START_EXTRA_MS: Final = 300
 #: The retransmission timeout of RequestVote.
 RPC_TIMEOUT_MS: Final = 50
-#: An idle leader sends a heartbeat this long after the last response.
+#: The delay between a follower's last response and an idle leader's next heartbeat.
 APPEND_ENTRIES_HEARTBEAT_INTERVAL_MS: Final = 70
 #: The retransmission timeout of AppendEntries: MIN for heartbeats, and MAX for entries and snapshots.
 APPEND_ENTRIES_RPC_TIMEOUT_MIN_MS: Final = 70
@@ -136,7 +136,8 @@ REQUEST_ENTRIES_COUNT_MAX: Final = 4096
 
 REQUEST_ID_TTL_MS: Final = 8 * 3600 * 1000
 REQUEST_ID_TTL_ACCEPT_MARGIN_MS: Final = 15 * 60 * 1000
-#: Beyond this count, the oldest request ids are evicted early. A full cache takes about 40 MB, or 20 MB in a snapshot.
+#: The maximum number of cached request ids. Beyond it, the oldest ids are evicted early. A full cache takes about 40
+#: MB, or 20 MB in a snapshot.
 REQUEST_ID_CACHE_MAX: Final = 1_000_000
 REQUEST_ENTRIES_HIGH_WATERMARK: Final = 8000
 REQUEST_ENTRIES_TTL_MS: Final = 5000

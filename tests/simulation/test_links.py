@@ -122,7 +122,7 @@ def test_misrouted_follower_is_not_counted_twice(caplog: pytest.LogCaptureFixtur
     cluster.write()
     cluster.run(1.0)
     assert leader.running.status(leader.now())["rejections"] == {y.id: {"reason": "wrong peer", "by": x.id}}
-    assert caplog.text.count(f"the address of peer {y.id!r} leads to peer {x.id!r}") == 1
+    assert caplog.text.count(f"the address of peer {y.id!r} points to peer {x.id!r}") == 1
     cluster.partition([leader.id, x.id], [y.id, *(peer.id for peer in rest)])
     cluster.write()
     assert leader.role != "leader"

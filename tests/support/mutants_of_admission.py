@@ -44,20 +44,20 @@ ADMISSION = (
     Mutant(
         "admission: an unresponsive peer is treated as empty",
         "52",
-        changed(Admission, "_by_bootstrap", "self._others(self._listed, but=reports)", "False"),
+        changed(Admission, "_admit_by_bootstrap", "self._other_members(self._listed, exclude=reports)", "False"),
         f"{_BOOTSTRAP}::test_requires_every_listed_peer_once",
     ),
     # Needs the other founders to commit an entry, and one of them to lose its disk, between two polls.
     RareMutant(
         "admission: one round of reports suffices to bootstrap",
         "28",
-        changed(Admission, "_by_bootstrap", "report.round <= self._founders_round", "False"),
+        changed(Admission, "_admit_by_bootstrap", "report.round <= self._founders_round", "False"),
         f"{_BOOTSTRAP}::test_stale_report_does_not_prove_empty_log",
     ),
     Mutant(
         "admission: any incarnation of a founder is admitted",
         "28",
-        changed(Admission, "_as_founder", "== self._record.incarnation", ""),
+        changed(Admission, "_admit_as_founder", "== self._record.incarnation", ""),
         f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
     ),
     # Needs one of five members to be unreachable throughout the recovery of another.
@@ -70,7 +70,7 @@ ADMISSION = (
     Mutant(
         "admission: the log is not copied up to the last index",
         "28, 36",
-        changed(Admission, "_by_copy", "< target.last_index", "< target.last_index - 1"),
+        changed(Admission, "_admit_by_catch_up", "< target.last_index", "< target.last_index - 1"),
         f"{_RECOVERY}::test_waits_for_uncommitted_entries",
     ),
     Mutant(
@@ -88,7 +88,7 @@ ADMISSION = (
     Mutant(
         "admission: a leader adds a removed peer again",
         "36",
-        changed(Promotion, "_new_listed", ", *raft.removed", ""),
+        changed(Promotion, "_listed_non_members", ", *raft.removed", ""),
         f"{_GROWTH}::test_removed_peer_is_not_promoted_again",
     ),
 )

@@ -255,7 +255,7 @@ RAFT = (
     UnsimulatedMutant(
         "a follower that has lost its data counts toward commits",
         "28",
-        changed(Raft, "_maybe_commit", " if not each.has_lost_data", ""),
+        changed(Raft, "_maybe_commit", " if not progress.has_lost_data", ""),
         transcript("28_follower_disk_loss"),
     ),
     # The simulator does not roll back disks.

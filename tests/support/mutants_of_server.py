@@ -174,7 +174,9 @@ SERVER = (
     Mutant(
         "a membership change is acknowledged before it is committed",
         "W10",
-        changed(ConfigUpdates, "_done_index", "return index if index <= done_until else None", "return index"),
+        changed(
+            ConfigUpdates, "_completed_index", "return index if index <= completed_index else None", "return index"
+        ),
         transcript("w10_removed_leader_steps_down_last"),
     ),
     RareMutant(

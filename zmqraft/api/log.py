@@ -21,7 +21,7 @@ class RequestLookup(Protocol):
 
     Attributes:
         clock: Returns the current time.
-        count_max: The number of ids above which old ones are evicted early, or None for no limit.
+        count_max: The maximum number of ids, or None for no limit. Beyond it, the oldest ids are evicted early.
     """
 
     clock: Callable[[], float]
@@ -38,16 +38,25 @@ class RequestLookup(Protocol):
         """The timestamp in the id of the last retained entry, or None if there is none."""
 
     def find(self, request_id: bytes) -> int | None:
-        """Return the index of the first entry with this id, or None."""
+        """Return the index of the first entry with ``request_id``, or None."""
 
     def latest_seconds(self, last_index: int) -> int:
-        """Return the latest timestamp in the ids up to ``last_index``, ignoring far-future ones, or 0."""
+        """Return the latest timestamp in the ids up to ``last_index``, or 0. Far-future timestamps are ignored."""
 
     def prune_index(self, last_index: int) -> int:
         """Return the index before the first entry with a retained id, or ``last_index`` if there is none."""
 
     def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
-        """Return the ids in an index range that are newer than ``after_seconds``, as `SnapshotContext.request_ids`."""
+        """Serialize the request ids of a range of entries.
+
+        Args:
+            last_index: The last index, inclusive.
+            after_seconds: Only ids with a later timestamp are included.
+            first_index: The first index.
+
+        Returns:
+            The ids, in the format of `SnapshotContext.request_ids`.
+        """
 
 
 class LogBase(ABC):
@@ -199,7 +208,7 @@ class LogBase(ABC):
     def requests_expired_until(self) -> int:
         """The latest timestamp of any request id that may have been evicted, in seconds since the epoch, or 0.
 
-        An unknown id with this timestamp or an earlier one must be rejected, because its update may be in the log.
+        An unknown id with a timestamp up to this value must be rejected, because its update may be in the log.
         """
         return self.request_index.expired_until
 
@@ -217,7 +226,7 @@ class LogBase(ABC):
 
     @abstractmethod
     def size_between(self, first: int, last: int) -> int:
-        """Return the size in bytes of an inclusive range of entries within the log, or 0 if the range is empty."""
+        """Return the size in bytes of the log's entries ``first`` to ``last`` inclusive, or 0 for an empty range."""
 
     def packed_requests(self, last: int) -> bytes:
         """Return the retained request ids of the entries up to ``last``, as `SnapshotContext.request_ids`."""
@@ -275,11 +284,12 @@ class LogBase(ABC):
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
         """Prepare to delete obsolete files.
 
-        These are the logs replaced by a leader's snapshot, except the newest, and the files whose entries the snapshot
-        covers. If the snapshot lacks the request ids of those entries, the files are kept until the ids expire.
+        Log files are obsolete once the snapshot covers their entries. If the snapshot lacks the request ids of those
+        entries, the files are kept until the ids expire. Logs that a leader's snapshot has replaced are also obsolete,
+        except for the most recent log.
 
         Args:
-            keep_files: How many of the newest covered files to keep. None keeps all.
+            keep_files: The number of obsolete log files to keep, newest first, or None to keep all.
 
         Returns:
             A function that deletes the files durably, or None if there are none. It may run in another thread while the
@@ -301,7 +311,7 @@ class LogBase(ABC):
 
     @abstractmethod
     def begin_receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
-        """Start receiving a snapshot from the leader, and discard any earlier one that was not installed.
+        """Start receiving a snapshot from the leader, and discard any uninstalled earlier snapshot.
 
         The log is unchanged until `install`.
 
@@ -321,7 +331,7 @@ class LogBase(ABC):
 
     @abstractmethod
     def install(self, snapshot: SnapshotBase) -> None:
-        """Durably replace the current snapshot with one received from the leader.
+        """Durably replace the current snapshot with a snapshot received from the leader.
 
         If the log contains the snapshot's last entry with the same term, this is a compaction: later entries and all
         request ids are retained. Otherwise the whole log is discarded, and only the request ids and
@@ -334,7 +344,7 @@ class LogBase(ABC):
             snapshot: The result of the latest `SnapshotReceiver.finish`.
 
         Raises:
-            ValueError: The snapshot is not the latest one received, or is not newer than the current one.
+            ValueError: The snapshot is not the most recently received, or is not newer than the current snapshot.
             StorageFailedError: A write failed. Every later write fails too.
         """
 
@@ -358,7 +368,7 @@ class LogBase(ABC):
         return False
 
     def preallocate(self) -> None:
-        """Do work in advance that would otherwise delay an append, such as preallocating the next file.
+        """Allocate disk space and the next file in advance, so that appends are not delayed.
 
         May be called from another thread, concurrently with the other methods.
 

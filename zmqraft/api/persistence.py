@@ -1,4 +1,4 @@
-"""The interface of a peer's durable state: its term, vote and configuration."""
+"""The interface for a peer's durable state: its term, vote and configuration."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class PersistenceBase(ABC):
     @property
     @abstractmethod
     def peers_update_request(self) -> bytes | None:
-        """The request id of the CONFIG entry with that configuration, or None."""
+        """The request id of the CONFIG entry that contains `peers`, or None."""
 
     @property
     @abstractmethod
     def peers_index(self) -> int | None:
-        """The index of that CONFIG entry, or None."""
+        """The index of the CONFIG entry that contains `peers`, or None."""
 
     @property
     @abstractmethod
@@ -86,13 +86,19 @@ class PersistenceBase(ABC):
     def update_cluster_id(self, cluster_id: str) -> None:
         """Store the cluster id.
 
+        Args:
+            cluster_id: The id, as hexadecimal digits.
+
         Raises:
             StorageFailedError: This or an earlier write failed.
         """
 
     @abstractmethod
     def update_admission(self, admission: str) -> None:
-        """Store the opaque admission record, which includes whether the peer may vote.
+        """Store the admission record, which includes whether the peer may vote.
+
+        Args:
+            admission: The record, as an opaque string.
 
         Raises:
             StorageFailedError: This or an earlier write failed.

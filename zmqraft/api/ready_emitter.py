@@ -39,6 +39,10 @@ class Emitter:
     def once(self, event: str, callback: Callback) -> Callback:
         """Register a callback like `on`, but only for the next occurrence of the event.
 
+        Args:
+            event: The name of the event.
+            callback: Called once with the event's values.
+
         Returns:
             The wrapper to pass to `off`.
         """
@@ -50,14 +54,14 @@ class Emitter:
         return self.on(event, call)
 
     def off(self, event: str, callback: Callback) -> None:
-        """Unregister a callback, if it is registered."""
+        """Unregister ``callback`` from ``event``, if it is registered."""
         with self._callbacks_lock:
             callbacks = self._callbacks.get(event, [])
             if callback in callbacks:
                 callbacks.remove(callback)
 
     def emit(self, event: str, *values: Any) -> bool:
-        """Call the callbacks of ``event`` in registration order, and return whether there were any."""
+        """Call the callbacks for ``event`` with ``values``, in registration order. Return whether there were any."""
         with self._callbacks_lock:
             callbacks = list(self._callbacks.get(event, ()))
         for callback in callbacks:

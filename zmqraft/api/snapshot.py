@@ -24,7 +24,7 @@ class SnapshotContext:
         peers_index: The index of its CONFIG entry, or 0 if there is none.
         request_ids: One 20-byte record per entry, oldest first: the 12-byte request id, then the index as a
             little-endian 64-bit integer.
-        requests_expired_until: Ids with a timestamp up to this one, in seconds since the epoch, may be missing.
+        requests_expired_until: The latest timestamp of any id that may be missing, in seconds since the epoch.
         is_zmqraft: Whether all members were known to run zmqraft when the snapshot was taken.
     """
 
@@ -58,7 +58,7 @@ class SnapshotBase(ABC):
     @property
     @abstractmethod
     def term(self) -> int:
-        """The term of that entry; 0 for the empty snapshot."""
+        """The term of the entry at `index`; 0 for the empty snapshot."""
 
     @property
     @abstractmethod
@@ -72,7 +72,7 @@ class SnapshotBase(ABC):
 
     @property
     def requests_expired_until(self) -> int:
-        """Ids with a timestamp up to this one, in seconds since the epoch, may be missing from `context`."""
+        """The latest timestamp of any id that may be missing from `context`, in seconds since the epoch."""
         return self.context.requests_expired_until
 
     def chunks(self, size: int = _CHUNK_SIZE) -> Iterator[bytes]:
@@ -113,7 +113,7 @@ class SnapshotBase(ABC):
 class SnapshotReceiver(ABC):
     """Receives the chunks of a snapshot, in order. Created by `LogBase.begin_receive`.
 
-    The snapshot does not exist until `finish` returns. After an earlier crash, the partial data is deleted.
+    The snapshot does not exist until `finish` returns. If the process crashes first, the partial data is deleted.
     """
 
     @property
@@ -124,7 +124,7 @@ class SnapshotReceiver(ABC):
     @property
     @abstractmethod
     def term(self) -> int:
-        """The term of that entry."""
+        """The term of the entry at `index`."""
 
     @property
     @abstractmethod
@@ -166,12 +166,12 @@ class SnapshotReceiver(ABC):
         """Delete the received data. Idempotent, and does nothing after `finish`."""
 
     def check_fits(self, chunk: bytes | memoryview) -> None:
-        """Raise ValueError if a chunk would extend beyond `size`."""
+        """Raise ValueError if ``chunk`` would extend beyond `size`."""
         size = memoryview(chunk).nbytes
         if self.offset + size > self.size:
-            raise ValueError(f"{size} bytes at offset {self.offset} exceed the snapshot's size, {self.size}")
+            raise ValueError(f"{size} bytes at offset {self.offset} exceed the snapshot size of {self.size}")
 
     def check_complete(self) -> None:
         """Raise ValueError if data is missing."""
         if self.offset < self.size:
-            raise ValueError(f"the snapshot is incomplete: {self.offset} of {self.size} bytes have arrived")
+            raise ValueError(f"the snapshot is incomplete: received {self.offset} of {self.size} bytes")

@@ -62,7 +62,7 @@ class StateMachineBase(ABC):
         return 0
 
     def start(self, peer: PeerHandle) -> None:
-        """Handle the start of the peer, before its loop runs.
+        """Initialize the state machine when the peer starts, before its loop runs.
 
         Args:
             peer: A handle for replying to messages and scheduling callbacks.
@@ -73,8 +73,8 @@ class StateMachineBase(ABC):
         """Apply a batch of committed entries.
 
         An exception stops the peer, because its state would have a gap. Clients can append arbitrary data, so handle
-        invalid entries without raising. The peer logs the entry that failed. If it fails at every start, fix the state
-        machine or run ``zmqraft data skip``, which substitutes an empty CHECKPOINT entry at that index.
+        invalid entries without raising. The peer logs the entry that failed. If that entry fails at every start, fix
+        the state machine or run ``zmqraft data skip``, which substitutes an empty CHECKPOINT entry at that index.
 
         Args:
             entries: Consecutive entries of all types. Batch boundaries differ between peers and across restarts.
@@ -149,7 +149,7 @@ class StateMachineBase(ABC):
         return {}
 
     def on_role_change(self, role: str, term: int) -> None:
-        """Handle a change of the peer's role or term.
+        """Handle a change in the peer's role or term.
 
         Args:
             role: "follower", "candidate", "leader" or "client".
@@ -163,7 +163,7 @@ class StateMachineBase(ABC):
             now: The current `time.monotonic`.
 
         Returns:
-            The monotonic deadline for the next call, which may come earlier, or None for no deadline.
+            The monotonic deadline for the next call, or None for no deadline. The call may come earlier.
         """
         return None
 

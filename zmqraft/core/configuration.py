@@ -21,17 +21,17 @@ PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
 
 def _check_peers(value: object) -> PeerList:
     if not isinstance(value, (list, tuple)):
-        raise ValueError(f"the peers must be a list of [id, url], not {shown(value)}")
+        raise ValueError(f"peers must be a list of [id, url], not {shown(value)}")
     peers: list[tuple[str, str]] = []
     for pair in value:
         if not (isinstance(pair, (list, tuple)) and len(pair) == 2 and all(isinstance(s, str) and s for s in pair)):
-            raise ValueError(f"a peer must be [id, url], two strings, not {shown(pair)}")
+            raise ValueError(f"a peer must be a pair of strings [id, url], not {shown(pair)}")
         peers.append((pair[0], pair[1]))
     if not peers:
         raise ValueError("a cluster needs at least one peer")
-    for position, what in enumerate(("id", "url")):
+    for position, field in enumerate(("id", "url")):
         if len({peer[position] for peer in peers}) != len(peers):
-            raise ValueError(f"a peer {what} is in the list twice: {shown([peer[position] for peer in peers])}")
+            raise ValueError(f"duplicate peer {field}: {shown([peer[position] for peer in peers])}")
     return tuple(peers)
 
 
@@ -39,7 +39,7 @@ def _check_consumers(value: object) -> tuple[tuple[str, int], ...]:
     if not isinstance(value, dict) or not all(
         isinstance(name, str) and isinstance(index, int) and index >= 0 for name, index in value.items()
     ):
-        raise ValueError(f"the consumers must be a map of names and indexes, not {shown(value)}")
+        raise ValueError(f"consumers must be a map from name to index, not {shown(value)}")
     return tuple(sorted(value.items()))
 
 
@@ -60,6 +60,12 @@ class ClusterConfiguration:
     @classmethod
     def from_value(cls, value: object) -> ClusterConfiguration:
         """Decode the format of CONFIG entries and state files (docs/protocol.md, "Log entry").
+
+        Args:
+            value: A `PeersValue`, typically decoded from MessagePack.
+
+        Returns:
+            The validated configuration.
 
         Raises:
             ValueError: The value is not a valid configuration.
@@ -91,14 +97,14 @@ class ClusterConfiguration:
         return joint
 
     def with_consumer(self, name: str, index: int | None) -> ClusterConfiguration:
-        """Return a copy with a consumer's index set, or with the consumer removed if ``index`` is None."""
-        others = {other: at for other, at in self.consumers if other != name}
+        """Return a copy with consumer ``name`` set to ``index``, or removed if ``index`` is None."""
+        others = {consumer: position for consumer, position in self.consumers if consumer != name}
         consumers = others if index is None else {**others, name: index}
         return replace(self, consumers=tuple(sorted(consumers.items())))
 
     @property
     def final(self) -> ClusterConfiguration:
-        """The configuration after the current change, or this one if there is no change."""
+        """The configuration that results from the current change. Unchanged if no change is in progress."""
         return replace(self, old=None)
 
     @property
@@ -130,14 +136,14 @@ class ConfigurationHistory:
     """The configurations in the log, in index order, starting with a base that is never truncated."""
 
     def __init__(
-        self, base: ClusterConfiguration, base_index: int = 0, later: Sequence[tuple[int, ClusterConfiguration]] = ()
+        self, base: ClusterConfiguration, base_index: int = 0, entries: Sequence[tuple[int, ClusterConfiguration]] = ()
     ) -> None:
         self._stack: list[tuple[int, ClusterConfiguration]] = [(base_index, base)]
         #: The active configuration.
         self.current = base
-        #: The index of its entry, or of the base.
+        #: The log index of the active configuration.
         self.current_index = base_index
-        self.append(later)
+        self.append(entries)
 
     def __iter__(self) -> Iterator[tuple[int, ClusterConfiguration]]:
         return iter(self._stack)
@@ -149,29 +155,29 @@ class ConfigurationHistory:
 
     @property
     def previous(self) -> ClusterConfiguration | None:
-        """The configuration before the current one, or None if the current one is committed."""
+        """The configuration before `current`, or None if `current` is committed."""
         return self._stack[-2][1] if len(self._stack) > 1 else None
 
     @property
     def change_index(self) -> int:
-        """The index at which the latest change began: that of its joint configuration, unless compacted."""
+        """The index of the latest joint configuration, or `current_index` if the history contains none."""
         for index, configuration in reversed(self._stack):
             if configuration.is_joint:
                 return index
         return self.current_index
 
-    def append(self, later: Sequence[tuple[int, ClusterConfiguration]]) -> bool:
+    def append(self, entries: Sequence[tuple[int, ClusterConfiguration]]) -> bool:
         """Add the CONFIG entries of a batch. Return whether there were any."""
-        for index, configuration in later:
+        for index, configuration in entries:
             if index <= self.current_index:
-                raise ValueError(f"a configuration at index {index} cannot follow the one at {self.current_index}")
+                raise ValueError(f"configuration index {index} must be above {self.current_index}")
             self._stack.append((index, configuration))
             self.current_index, self.current = index, configuration
-        return bool(later)
+        return bool(entries)
 
     def truncate_after(self, index: int) -> bool:
         """Remove the configurations after ``index``. Return whether there were any."""
-        kept = max(1, sum(1 for at, _ in self._stack if at <= index))
+        kept = max(1, sum(1 for entry_index, _ in self._stack if entry_index <= index))
         if kept == len(self._stack):
             return False
         del self._stack[kept:]

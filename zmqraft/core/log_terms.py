@@ -32,7 +32,7 @@ class LogTerms:
         self.snapshot_term = snapshot_term
         self.last_index = snapshot_index
         # The first index of each term that starts after the snapshot. Earlier entries have the snapshot's term.
-        self._firsts: list[int] = []
+        self._run_starts: list[int] = []
         self._terms: list[int] = []
 
     @property
@@ -49,23 +49,23 @@ class LogTerms:
         """Return the term at an index, or None if it is before the snapshot's index or after the last index."""
         if not self.snapshot_index <= index <= self.last_index:
             return None
-        run = bisect_right(self._firsts, index) - 1
+        run = bisect_right(self._run_starts, index) - 1
         return self._terms[run] if run >= 0 else self.snapshot_term
 
     def first_index_of_term_at(self, index: int) -> int:
         """Return the first index that has the same term as ``index``."""
-        run = bisect_right(self._firsts, index) - 1
-        return self._firsts[run] if run >= 0 else self.snapshot_index
+        run = bisect_right(self._run_starts, index) - 1
+        return self._run_starts[run] if run >= 0 else self.snapshot_index
 
     def append(self, last_index: int, runs: Iterable[tuple[int, int]]) -> None:
         """Append entries up to ``last_index``. ``runs`` gives their terms, as in `EntryBatch.term_runs`."""
         for position, (index, term) in enumerate(runs):
             if position == 0 and index != self.last_index + 1:
-                raise InvariantError(f"an entry at index {index} cannot follow the last one, {self.last_index}")
+                raise InvariantError(f"an entry at index {index} cannot follow the last index {self.last_index}")
             if index > last_index or term < self.last_term:
                 raise InvariantError(f"term {term} at index {index} cannot follow term {self.last_term}")
             if term != self.last_term:
-                self._firsts.append(index)
+                self._run_starts.append(index)
                 self._terms.append(term)
         self.last_index = last_index
 
@@ -73,8 +73,8 @@ class LogTerms:
         """Remove the entries above ``index``."""
         if not self.snapshot_index <= index <= self.last_index:
             raise InvariantError(f"cannot truncate after {index}, outside {self.snapshot_index} to {self.last_index}")
-        kept = bisect_right(self._firsts, index)
-        del self._firsts[kept:], self._terms[kept:]
+        kept = bisect_right(self._run_starts, index)
+        del self._run_starts[kept:], self._terms[kept:]
         self.last_index = index
 
     def compact(self, index: int) -> None:
@@ -82,8 +82,8 @@ class LogTerms:
         term = self.term_at(index)
         if term is None:
             raise InvariantError(f"cannot compact up to {index}, outside {self.snapshot_index} to {self.last_index}")
-        run = bisect_right(self._firsts, index)
-        del self._firsts[:run], self._terms[:run]
+        run = bisect_right(self._run_starts, index)
+        del self._run_starts[:run], self._terms[:run]
         self.snapshot_index, self.snapshot_term = index, term
 
     def find_conflict(self, runs: Iterable[tuple[int, int]], last_index: int) -> int | None:
@@ -92,13 +92,13 @@ class LogTerms:
         ``runs`` gives the terms of the other log's entries, which end at ``last_index``. Entries covered by the
         snapshot are not compared.
         """
-        others = list(runs)
-        for position, (first, term) in enumerate(others):
-            end = others[position + 1][0] - 1 if position + 1 < len(others) else last_index
+        other_runs = list(runs)
+        for position, (first, term) in enumerate(other_runs):
+            end = other_runs[position + 1][0] - 1 if position + 1 < len(other_runs) else last_index
             index = max(first, self.first_index)
             while index <= min(end, self.last_index):
                 if self.term_at(index) != term:
                     return index
-                run = bisect_right(self._firsts, index)
-                index = self._firsts[run] if run < len(self._firsts) else self.last_index + 1
+                run = bisect_right(self._run_starts, index)
+                index = self._run_starts[run] if run < len(self._run_starts) else self.last_index + 1
         return None

@@ -36,24 +36,23 @@ class Progress:
         self.next = next_index
         self.state = ProgressState.PROBE
         #: The requests in flight, oldest first: (previous index, last index, commit index, read sequence number).
-        #: `next` follows the last of them.
+        #: `next` is the index after the newest request.
         self.pending: deque[tuple[int, int, int, int]] = deque()
         #: The highest commit index sent to the follower in an acknowledged request or in a notice.
         self.commit_sent = 0
         self.heartbeat_at = now
-        #: When to send a commit notice, unless a request carries the commit index first.
+        #: The deadline for sending a commit notice, unless a request carries the commit index first.
         self.notice_at = math.inf
-        #: The follower's application is waiting for the entries up to this index, so their commit notice is not
-        #: delayed.
+        #: The highest index that the follower's application is waiting for. Commit notices up to it are not delayed.
         self.awaited_index = 0
-        #: When the follower last responded. It starts at ``now``, to give a new leader or member time for a first
-        #: response.
+        #: The time of the follower's last response. It starts at ``now``, to give a new leader or member time for a
+        #: first response.
         self.last_contact = now
         #: Whether the follower has rejected entries that it had previously acknowledged.
         self.has_lost_data = False
-        #: The read sequence numbers of the last request sent and the last one acknowledged; see `Raft.begin_read`.
+        #: The read sequence numbers of the last sent request and the last acknowledged request; see `Raft.begin_read`.
         self.read_sent = self.read_acknowledged = 0
-        #: When to stop replicating to a removed peer; infinity for a member.
+        #: The time at which replication to a removed peer stops; infinity for a member.
         self.leaves_at = math.inf
 
     def record_sent(self, prev_index: int, last_index: int, commit_index: int, read: int) -> None:
@@ -111,7 +110,7 @@ class Progress:
         return has_advanced
 
     def abandon_pending(self) -> None:
-        """Abandon the requests in flight, which may or may not have arrived, and probe where the first one began."""
+        """Abandon the requests in flight, which may or may not have arrived, and probe from the oldest request."""
         self.next = max(self.match, self.pending[0][0] if self.pending else 0) + 1
         self.pending.clear()
         self.state = ProgressState.PROBE
@@ -123,7 +122,7 @@ class Progress:
         Later requests are abandoned, because they will be rejected too. Returns False if the follower has rejected
         entries that it had acknowledged.
 
-        A ``conflict_index`` at or below the match index does not imply that. It marks the start of the conflicting
+        A ``conflict_index`` at or below the match index does not imply data loss. It marks the start of the conflicting
         term, whose first entries may be equal in both logs.
         """
         prev_index, _, _, read = self._pop_pending(count)

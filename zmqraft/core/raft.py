@@ -67,14 +67,15 @@ from zmqraft.errors import InvariantError
 
 logger = logging.getLogger(__name__)
 
-#: Upper bound, in maximum election timeouts, on how long a leader keeps replicating to a removed peer.
+#: Time limit for replication to a removed peer, as a multiple of the maximum election timeout.
 _LEAVING_TIMEOUTS = 10
 
-#: Lifetime of `Raft.timeout_extension` in seconds, and its upper bound in maximum election timeouts.
+#: Lifetime of `Raft.timeout_extension`, in seconds.
 _EXTENSION_TTL = 30.0
+#: Upper bound of `Raft.timeout_extension`, as a multiple of the maximum election timeout.
 _EXTENSION_TIMEOUTS = 10
 
-#: Heartbeats are aligned to a grid with this many points per interval, so that one wake-up serves all followers.
+#: Time slots per heartbeat interval. Heartbeats are aligned to slots, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
 
 
@@ -103,7 +104,7 @@ class Timing:
         election_max: Upper bound of the randomized election timeout.
         election_start_extra: Added to the first election timeout, so that an existing leader has time to connect.
         heartbeat: Interval between heartbeats.
-        commit_notice: How long a new commit index waits to be piggybacked on an append before it is sent by itself.
+        commit_notice: Delay before a new commit index is sent by itself, unless an append carries it first.
         vote_retry: Delay before a rejected vote request is retried.
     """
 
@@ -171,8 +172,9 @@ class Raft:
         #: The leader's replication state for each follower, including those in `leaving`. It is recreated on every
         #: change of role or term, and when a member is added again, so it is never stale.
         self.progress: dict[str, Progress] = {}
-        # The sequence number of the latest read, and whether an append has been sent since; see `begin_read`.
+        # The sequence number of the latest read; see `begin_read`.
         self._newest_read = 0
+        # Whether an append has been sent since that read arrived.
         self._is_read_sent = True
         self._timing = timing or Timing()
         self._random = random
@@ -180,27 +182,29 @@ class Raft:
         self._effects: list[LogEffect] = []
         # The highest index at which the log is known to match the current leader's.
         self._verified_index = 0
-        #: When this peer last received a message from a leader.
+        #: The time of the last message from a leader.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
-        # The leader's quorum is known to be active until this time, so CheckQuorum need not run earlier.
+        # The cached CheckQuorum deadline; see `_renew_quorum`.
         self._quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.timeout_extension = 0.0
         self._extension_expires_at = math.inf
-        #: Whether the last write was so slow that another blocking one could trigger an election.
+        #: Whether the last write was so slow that another blocking write could trigger an election.
         self.has_slow_disk = False
-        # When `note_stall` last extended the timeouts.
+        # The time at which `note_stall` last extended the timeouts.
         self._stalled_at = -math.inf
         #: Whether this candidate is in the pre-vote phase, and has not incremented its term yet.
         self.in_pre_vote = False
-        # The votes granted in the current election, and when to retry each request (infinity while it is in flight).
+        # The peers that have granted their vote in the current election.
         self._votes: set[str] = set()
+        # The retry time of each vote request; infinity while it is in flight.
         self._vote_retry_at: dict[str, float] = {}
         # The peers whose latest response in the current election was a rejection.
         self._rejected_by: set[str] = set()
-        # When each vote request was sent, and the round-trip time of the last granted vote.
+        # The send time of each vote request.
         self._vote_sent_at: dict[str, float] = {}
+        # The round-trip time of the last granted vote.
         self._vote_latency = 0.0
         # The highest term seen in a pre-vote response.
         self._highest_term = 0
@@ -214,7 +218,7 @@ class Raft:
 
     @property
     def configuration(self) -> ClusterConfiguration:
-        """The active configuration: the latest one in the log, committed or not (§6)."""
+        """The active configuration: the latest in the log, committed or not (§6)."""
         return self.configurations.current
 
     @property
@@ -238,11 +242,11 @@ class Raft:
     @property
     def leaving(self) -> dict[str, str]:
         """URLs of the removed peers that have not learned of their removal yet, by id."""
-        return {peer_id: each.url for peer_id, each in self.progress.items() if each.leaves_at < math.inf}
+        return {peer_id: progress.url for peer_id, progress in self.progress.items() if progress.leaves_at < math.inf}
 
     @property
     def peer_urls(self) -> dict[str, str]:
-        """URLs of all other peers that this one may need to contact, by id."""
+        """URLs of all other peers that this peer may need to contact, by id."""
         urls = self.leaving | self.configuration.urls
         urls.pop(self.id, None)
         return urls
@@ -254,7 +258,7 @@ class Raft:
 
     @property
     def needs_final_configuration(self) -> bool:
-        """Whether this leader must propose the final configuration, because the joint one is committed.
+        """Whether this leader must propose the final configuration, because the joint configuration is committed.
 
         This includes changes begun by a previous leader.
         """
@@ -345,9 +349,11 @@ class Raft:
         """Start a pre-vote in the highest known term (thesis §9.6)."""
         if self._highest_term > self.current_term:
             self.become_follower(self._highest_term, now, reason)
-        # Requests still in flight from the previous pre-vote count for this one. The host retransmits them.
+        # Requests still in flight from the previous pre-vote also count for the new round. The host retransmits them.
         is_retry = self.role is Role.CANDIDATE and self.in_pre_vote
-        in_flight = {peer_id: at for peer_id, at in self._vote_retry_at.items() if is_retry and at == math.inf}
+        in_flight = {
+            peer_id: retry_at for peer_id, retry_at in self._vote_retry_at.items() if is_retry and retry_at == math.inf
+        }
         self.in_pre_vote = True
         self._begin_election(now, in_flight, reason)
 
@@ -432,7 +438,7 @@ class Raft:
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
                 silence_ms = (now - self._quorum_contact_at(now)) * 1000
                 self.step_down(now, f"no quorum responded to {self.id} for {silence_ms:.0f} ms")
-            for peer_id in [peer_id for peer_id, each in self.progress.items() if now >= each.leaves_at]:
+            for peer_id in [peer_id for peer_id, progress in self.progress.items() if now >= progress.leaves_at]:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self._election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
@@ -451,7 +457,7 @@ class Raft:
 
     @property
     def tick_at(self) -> float:
-        """When `tick` is next due, not counting the expiry of removed peers."""
+        """The deadline for the next `tick`, not counting the expiry of removed peers."""
         if self.is_leader:
             # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
             return min(self._quorum_until - 2 * self._timing.heartbeat, self._extension_expires_at)
@@ -468,7 +474,7 @@ class Raft:
         """Record that this peer was stalled, for example by an overloaded machine. Step received messages first.
 
         After a stall, silence does not imply failure: messages may be delayed, or the other peers had nothing to
-        respond to. They get one more election timeout, but only once until the next contact.
+        respond to. The timeout is therefore restarted, but only once until the next contact.
         """
         if self.last_contact(now) > self._stalled_at:
             self._stalled_at = now
@@ -499,18 +505,18 @@ class Raft:
         return self._quorum_contact_at(now) if self.is_leader else self.leader_contact_at
 
     def _quorum_contact_at(self, now: float) -> float:
-        """Return the latest time since which a quorum has responded to this leader."""
+        """Return the time of this leader's last contact with a quorum."""
         contacts = {peer_id: progress.last_contact for peer_id, progress in self.progress.items()}
         return quorum_value(contacts | {self.id: now}, self.configuration.voters)
 
     def _renew_quorum(self, now: float) -> float:
         """Recompute and return the CheckQuorum deadline, at which this leader must step down.
 
-        That is one maximum election timeout after the last contact with a quorum. Responses can only postpone it, so it
-        is recomputed lazily.
+        The deadline is one maximum election timeout after the last contact with a quorum. Responses can only postpone
+        it, so it is recomputed lazily.
         """
-        heard_at = max(self._quorum_contact_at(now), self._stalled_at)
-        self._quorum_until = heard_at + self._timing.election_max + self.timeout_extension
+        contact_at = max(self._quorum_contact_at(now), self._stalled_at)
+        self._quorum_until = contact_at + self._timing.election_max + self.timeout_extension
         return self._quorum_until
 
     def next_deadline(self, now: float) -> float:
@@ -755,12 +761,12 @@ class Raft:
         if target_id == self.id and self.is_configuration_known:
             self.become_candidate(now, reason)
 
-    def step_higher_term(self, peer_id: str, term: int, now: float, *, leads: bool) -> None:
-        """Adopt a higher ``term`` from a request of a leader, or of a candidate if ``leads`` is false.
+    def step_higher_term(self, peer_id: str, term: int, now: float, *, from_leader: bool) -> None:
+        """Adopt a higher ``term`` from a request of a leader, or of a candidate if ``from_leader`` is false.
 
         During a leader lease, candidates are ignored, and so are leaders that are not members.
         """
-        is_accepted = self._accepts_leader(peer_id, term, now) if leads else not self._in_leader_lease(now)
+        is_accepted = self._accepts_leader(peer_id, term, now) if from_leader else not self._in_leader_lease(now)
         if is_accepted and term > self.current_term:
             self._adopt_term(term, peer_id, now)
 
@@ -795,7 +801,8 @@ class Raft:
         if self.leader_id is None:
             request_term, reason = self._vote_requests.get(leader_id, (0, ""))
             self.reason = reason if reason and request_term == term else self._unknown_reason
-            # The winner had the shortest timeout. Keeping the losers' longer ones would delay the next election.
+            # The winner had the shortest timeout. If the losers kept their longer timeouts, the next election would be
+            # delayed.
             self._draw_timeout()
         self.leader_id = leader_id
         self.leader_contact_at = now
@@ -831,9 +838,9 @@ class Raft:
         missing = entries.slice(self.log.last_index + 1, entries.last_index)
         self.log.append(missing.last_index, missing.term_runs())
         self._effects.append(AppendToLog(missing))
-        later = [(index, each) for index, each in request.configurations if index >= missing.first_index]
-        if self.configurations.append(later):
-            self._note_removals(later)
+        configurations = [(index, config) for index, config in request.configurations if index >= missing.first_index]
+        if self.configurations.append(configurations):
+            self._note_removals(configurations)
             self.is_configuration_known = True
             self._update_passive_role()
 
@@ -861,7 +868,7 @@ class Raft:
         if not self.is_leader:
             raise InvariantError(f"a {self.role.value} cannot propose entries")
         if entries.first_index != self.log.last_index + 1:
-            raise InvariantError(f"entries from {entries.first_index} cannot follow the last, {self.log.last_index}")
+            raise InvariantError(f"entries from {entries.first_index} cannot follow index {self.log.last_index}")
         runs = entries.term_runs()
         if [term for _, term in runs] != [self.current_term]:
             raise InvariantError(f"proposed entries have terms {runs}, the current term is {self.current_term}")
@@ -968,7 +975,7 @@ class Raft:
     ) -> bool:
         """Handle the response to the ``count`` oldest appends in flight to a peer in the current term (§5.3).
 
-        Returns whether the host may have work to do before `next_deadline`. After an idle heartbeat it has none.
+        Returns whether the host may have work to do before `next_deadline`, which is False after an idle heartbeat.
         """
         if reply.term > self.current_term:
             self._adopt_term(reply.term, peer_id, now)
@@ -1083,7 +1090,7 @@ class Raft:
         """
         if not self.is_leader:
             return False
-        match = {peer_id: each.match for peer_id, each in self.progress.items() if not each.has_lost_data}
+        match = {peer_id: progress.match for peer_id, progress in self.progress.items() if not progress.has_lost_data}
         match[self.id] = self.synced_index
         index = quorum_value(match, self.configuration.voters)
         if self.log.term_at(index) != self.current_term:

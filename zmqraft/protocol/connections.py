@@ -13,8 +13,9 @@ import zmq
 from zmqraft.errors import ConfigurationError
 
 NO_DESCRIPTOR_ERRORS = (errno.EMFILE, errno.ENFILE)
-#: The retry limit of `with_descriptor`, and the delay between attempts in seconds.
+#: The retry limit of `with_descriptor`.
 _ATTEMPTS = 200
+#: The delay between attempts, in seconds.
 _RETRY_DELAY = 0.01
 
 #: Functions that close connections to free file descriptors, and return whether they closed any.
@@ -29,25 +30,25 @@ def check_platform() -> None:
         raise ConfigurationError("a peer and its files need Linux or macOS; on other systems, use a client")
 
 
-def with_descriptor(open_one: Callable[[], _Result]) -> _Result:
-    """Call ``open_one`` to open a file or socket, evicting connections if descriptors are exhausted.
+def with_descriptor(opener: Callable[[], _Result]) -> _Result:
+    """Call ``opener`` to open a file or socket, evicting connections if descriptors are exhausted.
 
     Returns:
-        The result of ``open_one``.
+        The result of ``opener``.
 
     Raises:
-        OSError: ``open_one`` failed. EMFILE and ENFILE propagate only if eviction does not help.
+        OSError: ``opener`` failed. EMFILE and ENFILE propagate only if eviction does not help.
         zmq.ZMQError: The same, for a ZeroMQ socket.
     """
     for _ in range(_ATTEMPTS):
         try:
-            return open_one()
+            return opener()
         except (OSError, zmq.ZMQError) as error:
             if error.errno not in NO_DESCRIPTOR_ERRORS or not any(reclaim() for reclaim in reclaimers):
                 raise
         # libzmq closes the descriptors asynchronously.
         time.sleep(_RETRY_DELAY)
-    return open_one()
+    return opener()
 
 
 def source_of(frame: zmq.Frame) -> int:

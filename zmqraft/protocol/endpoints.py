@@ -18,19 +18,20 @@ from collections.abc import Callable
 
 from zmqraft.protocol.url import host_and_port
 
-#: The pause between two lookups of a name, in seconds. It doubles with each failure.
-_LOOKUP_PAUSE_MIN_S = 0.25
-_LOOKUP_PAUSE_MAX_S = 2.0
-#: How long a connection waits for a lookup before it uses the last known addresses.
+#: The delay between two lookups of a name, in seconds. It doubles with each failure.
+_LOOKUP_DELAY_MIN_S = 0.25
+_LOOKUP_DELAY_MAX_S = 2.0
+#: The maximum wait for a lookup before a connection uses the last known addresses, in seconds.
 _LOOKUP_WAIT_S = 0.05
 _THREADS_MAX = 64
 _ENDPOINTS_MAX = 1024
-#: The timeout of a security mechanism probe, the interval between probes, and the TTL of the result.
+#: Timing of the probes for a server's security mechanism, in seconds.
 _PROBE_TIMEOUT_S = 2.0
-_PROBE_PAUSE_S = 1.0
+_PROBE_INTERVAL_S = 1.0
 _PROBE_TTL_S = 5.0
-#: The start of a ZMTP greeting (https://rfc.zeromq.org/spec/23/), and where the response names the mechanism.
+#: The start of a ZMTP greeting (https://rfc.zeromq.org/spec/23/).
 _GREETING = b"\xff" + bytes(8) + b"\x7f\3\0"
+#: The mechanism field in the server's greeting.
 _MECHANISM = slice(12, 32)
 PLAIN, ENCRYPTED = "NULL", "CURVE"
 
@@ -48,12 +49,12 @@ class Endpoint:
         with contextlib.suppress(ValueError):
             self.addresses = (str(ipaddress.ip_address(host)),)
         self.is_numeric = bool(self.addresses)
-        #: Why the last lookup failed, if it did.
+        #: The error from the last lookup, or None if it succeeded.
         self.error: str | None = None
         self._lock = threading.Lock()
-        self._lookup_began: float | None = None
-        self._lookup_at = math.inf if self.is_numeric else -math.inf
-        self._pause_s = _LOOKUP_PAUSE_MIN_S
+        self._lookup_started_at: float | None = None
+        self._next_lookup_at = math.inf if self.is_numeric else -math.inf
+        self._delay_s = _LOOKUP_DELAY_MIN_S
         self._mechanism = ""
         self._probed_at = -math.inf
 
@@ -61,34 +62,34 @@ class Endpoint:
         """Start a lookup, unless one is in flight or has just ended."""
         with self._lock:
             now = time.monotonic()
-            if self._lookup_began is None and now >= self._lookup_at and _in_background(self._look_up):
-                self._lookup_began = now
+            if self._lookup_started_at is None and now >= self._next_lookup_at and _in_background(self._look_up):
+                self._lookup_started_at = now
 
     @property
     def is_resolving(self) -> bool:
         """Whether a lookup is in flight that is worth waiting for."""
-        began = self._lookup_began
-        return began is not None and (not self.addresses or time.monotonic() < began + _LOOKUP_WAIT_S)
+        started_at = self._lookup_started_at
+        return started_at is not None and (not self.addresses or time.monotonic() < started_at + _LOOKUP_WAIT_S)
 
     def _look_up(self) -> None:
         found: list[str] | None
         try:
             results = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
-            # IPv4 first: zmq-raft peers, and those bound to 0.0.0.0, listen only there.
-            found, error = sorted((str(each[4][0]) for each in results), key=lambda address: ":" in address), None
+            # IPv4 first: zmq-raft peers, and peers bound to 0.0.0.0, do not listen on IPv6.
+            found, error = sorted((str(info[4][0]) for info in results), key=lambda address: ":" in address), None
         except OSError as failure:
             # The old address of a deleted name may belong to another machine by now.
             found, error = [] if failure.errno == socket.EAI_NONAME else None, failure.strerror or str(failure)
         with self._lock:
             if found is not None:
-                self.addresses = tuple(dict.fromkeys([*(each for each in self.addresses if each in found), *found]))
-            self._pause_s = min(2 * self._pause_s, _LOOKUP_PAUSE_MAX_S) if error and self.error else _LOOKUP_PAUSE_MIN_S
-            self.error, self._lookup_at, self._lookup_began = error, time.monotonic() + self._pause_s, None
+                self.addresses = tuple(dict.fromkeys([*(old for old in self.addresses if old in found), *found]))
+            self._delay_s = min(2 * self._delay_s, _LOOKUP_DELAY_MAX_S) if error and self.error else _LOOKUP_DELAY_MIN_S
+            self.error, self._next_lookup_at, self._lookup_started_at = error, time.monotonic() + self._delay_s, None
 
     def demote(self, address: str) -> None:
-        """Try an address last from now on."""
+        """Move an address to the end of `addresses`."""
         with self._lock:
-            self.addresses = tuple(sorted(self.addresses, key=lambda each: each == address))
+            self.addresses = tuple(sorted(self.addresses, key=lambda candidate: candidate == address))
 
     def mechanism(self, address: str) -> str:
         """Return the server's cached security mechanism, or "" if unknown, and refresh it in the background.
@@ -107,7 +108,7 @@ class Endpoint:
         if now > self._probed_at + _PROBE_TTL_S:
             self._mechanism = ""
         known = self._mechanism
-        if now > self._probed_at + _PROBE_PAUSE_S:
+        if now > self._probed_at + _PROBE_INTERVAL_S:
             self._probed_at = now
             _in_background(probe)
         return known
@@ -139,7 +140,7 @@ def read_mechanism(connection: socket.socket) -> str | None:
 
 
 def _in_background(work: Callable[[], None]) -> bool:
-    """Run ``work`` in a daemon thread. Return False if there are too many."""
+    """Run ``work`` in a daemon thread. Return False if no thread is available."""
 
     def run() -> None:
         try:
@@ -158,7 +159,7 @@ def _in_background(work: Callable[[], None]) -> bool:
 
 
 def _reset_after_fork() -> None:
-    """Forget the lookups in flight, whose threads do not exist in the child."""
+    """Discard the lookups in flight, whose threads do not exist in the child."""
     global _threads
     _threads = threading.Semaphore(_THREADS_MAX)
     _endpoint.cache_clear()

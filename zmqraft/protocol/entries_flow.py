@@ -96,12 +96,12 @@ class EntriesFlow:
         self.previous_index = previous_index
         #: The number of remaining entries, or None for no limit.
         self.count = count
-        #: The stream must not end before this index, unless it reaches ``count``.
+        #: The minimum index that the stream must reach, unless ``count`` ends it first.
         self.least_index = 0
         self._snapshot: _Snapshot | None = None
         self._snapshot_offset = snapshot_offset
         self._more_follow = False
-        self._owed = False
+        self._expects_more = False
 
     @property
     def position(self) -> Position:
@@ -109,8 +109,8 @@ class EntriesFlow:
         return self.previous_index, self.count, self._snapshot.offset if self._snapshot else self._snapshot_offset
 
     def restart(self, same_peer: bool) -> None:
-        """Prepare to request the stream again. A snapshot restarts on another peer, because its bytes may differ."""
-        self._owed = self._owed or self._more_follow
+        """Prepare to request the stream again. On another peer, a snapshot restarts, as its bytes may differ."""
+        self._expects_more = self._expects_more or self._more_follow
         self._more_follow = False
         if not same_peer and self._snapshot is not None:
             self._snapshot = None
@@ -138,7 +138,7 @@ class EntriesFlow:
             raise OutOfOrderError(f"entry {batch.first_index} arrived before the end of the snapshot")
         if batch.first_index > self.previous_index + 1:
             raise OutOfOrderError(
-                f"entry {batch.first_index} arrived after entry {self.previous_index}: there is a gap"
+                f"gap in the stream: entry {batch.first_index} arrived after entry {self.previous_index}"
             )
         return self._receive_batch(status, batch)
 
@@ -155,33 +155,31 @@ class EntriesFlow:
         chunk = _decode_chunk(value, index, frames)
         if chunk.index <= self.previous_index:
             raise OutOfOrderError(f"a snapshot up to entry {chunk.index} arrived after entry {self.previous_index}")
-        known = self._snapshot
-        if known is None:
+        current = self._snapshot
+        if current is None:
             self._check_first_offset(chunk)
-        elif (known.index, known.term, known.size) != (chunk.index, chunk.term, chunk.size):
+        elif (current.index, current.term, current.size) != (chunk.index, chunk.term, chunk.size):
             if chunk.offset > 0:
                 self.restart(same_peer=False)
                 return Received(None, restart=True)
-        elif chunk.offset > known.offset:
-            raise OutOfOrderError(
-                f"byte {chunk.offset} of the snapshot arrived after byte {known.offset}: there is a gap"
-            )
-        elif chunk.offset < known.offset:
+        elif chunk.offset > current.offset:
+            raise OutOfOrderError(f"gap in the snapshot: expected offset {current.offset}, got {chunk.offset}")
+        elif chunk.offset < current.offset:
             return Received(None, repeated=True)
         return self._receive_next_chunk(chunk)
 
     def _receive_no_entries(self, status: int) -> Received:
         if status == ENTRIES_MORE:
-            raise RemoteProtocolError("RequestEntries reply: it announces more entries, but contains none")
+            raise RemoteProtocolError(f"RequestEntries reply: status {status} requires at least one entry")
         # If the previous peer had more entries, retry: they are committed, so this peer will apply them too.
-        return Received(None, finished=not self._owed and self.previous_index >= self.least_index)
+        return Received(None, finished=not self._expects_more and self.previous_index >= self.least_index)
 
     def _receive_batch(self, status: int, batch: EntryBatch) -> Received:
         new = batch.slice(self.previous_index + 1, batch.last_index)
         if self.count is not None:
             new = new.slice(new.first_index, new.first_index + self.count - 1)
         if not new:
-            return Received(None, finished=status == ENTRIES_LAST and not self._owed, repeated=True)
+            return Received(None, finished=status == ENTRIES_LAST and not self._expects_more, repeated=True)
         self.previous_index = new.last_index
         self._snapshot_offset = None
         if self.count is not None:
@@ -189,7 +187,7 @@ class EntriesFlow:
         ended_early = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
         finished = status == ENTRIES_LAST or self.count == 0
         self._more_follow = not finished
-        self._owed = False
+        self._expects_more = False
         if ended_early:
             return Received(new, restart=True)
         return Received(new, None if finished else (self.previous_index, self.count, None), finished)
@@ -205,9 +203,9 @@ class EntriesFlow:
         return Received(chunk, (self.previous_index, self.count, self._snapshot.offset))
 
     def _check_first_offset(self, chunk: SnapshotChunk) -> None:
-        wanted = min(self._snapshot_offset or 0, chunk.size)
-        if chunk.offset not in (wanted, 0):
-            raise OutOfOrderError(f"the snapshot begins at byte {chunk.offset} instead of {wanted}")
+        expected = min(self._snapshot_offset or 0, chunk.size)
+        if chunk.offset not in (expected, 0):
+            raise OutOfOrderError(f"the snapshot begins at byte {chunk.offset} instead of {expected}")
 
 
 def _decode_chunk(value: object, index: int | None, frames: Sequence[bytes]) -> SnapshotChunk:

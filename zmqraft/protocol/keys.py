@@ -27,7 +27,7 @@ _KEY = re.compile(r"[0-9a-fA-F]{64}\Z")
 
 
 class KeyRole(enum.IntEnum):
-    """The permissions of a key. Each role includes the lower ones."""
+    """The permissions of a key. Each role includes the permissions of all lower roles."""
 
     READER = 1
     WRITER = 2
@@ -98,15 +98,15 @@ def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:
     return keys
 
 
-def _check_mode(path: Path, forbidden: int, what: str) -> None:
+def _check_mode(path: Path, forbidden: int, action: str) -> None:
     """Raise ConfigurationError if other users have access to a file. A missing file is reported when it is read."""
     try:
         status = path.stat()
     except OSError:
         return
     if status.st_mode & forbidden:
-        remedy = "go-rwx" if what == "read" else "go-w"
-        raise ConfigurationError(f"{path}: other users can {what} this file; run: chmod {remedy} {path}")
+        remedy = "go-rwx" if action == "read" else "go-w"
+        raise ConfigurationError(f"{path}: other users can {action} this file; run: chmod {remedy} {path}")
 
 
 def check_private(path: Path) -> None:

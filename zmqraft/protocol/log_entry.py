@@ -101,7 +101,7 @@ class LogEntry:
 
     @classmethod
     def checkpoint(cls, index: int, term: int) -> LogEntry:
-        """Return a new leader's no-op entry (docs/protocol.md, "Elections and commits", number 4)."""
+        """Return a new leader's no-op entry at ``index`` in ``term`` (docs/protocol.md, "Elections and commits")."""
         return cls(index, term, EntryType.CHECKPOINT, REQUEST_ID_NONE, CHECKPOINT_DATA)
 
 

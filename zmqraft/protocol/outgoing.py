@@ -25,34 +25,35 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
 from zmqraft.protocol.zmq_io import receive_messages
 
-#: The kernel detects a dead idle connection 3 s after the last packet. ZMTP heartbeats would queue behind a large
-#: message.
+#: TCP keepalive options, which detect a dead idle connection 3 s after the last packet. ZMTP heartbeats would queue
+#: behind a large message.
 KEEPALIVE: Mapping[int, int] = {
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 1,
     zmq.TCP_KEEPALIVE_INTVL: 1,
     zmq.TCP_KEEPALIVE_CNT: 2,
 }
-#: The kernel also closes a connection whose data is not acknowledged in time, or, on Linux, whose receive window stays
-#: closed that long.
+#: `KEEPALIVE`, plus a timeout for unacknowledged data. On Linux, it also applies while the receive window is zero.
 DEAD_CONNECTION_TIMEOUTS: Mapping[int, int] = {**KEEPALIVE, zmq.TCP_MAXRT: 2500}
 
-#: In practice, this means never. Do not use -1 or ZMQ_IMMEDIATE instead: with either, libzmq 4.3.5 removes the queue of
-#: a closed connection while it is read, and aborts the process if this happens within a message (fq.cpp, "!_more").
+#: A reconnect interval that disables reconnection in practice. Do not use -1 or ZMQ_IMMEDIATE instead: with either,
+#: libzmq 4.3.5 removes the queue of a closed connection while it is read, and aborts the process if this happens within
+#: a message (fq.cpp, "!_more").
 _RECONNECT_NEVER_MS = 10**9
-#: The timeout of a lookup or a TCP connect, and the shorter connect timeout while other addresses remain.
+#: The timeout for a lookup or a TCP connect.
 _CONNECT_TIMEOUT_S = 2.0
+#: The connect timeout while untried addresses remain.
 _NEXT_ADDRESS_TIMEOUT_S = 1.0
 _HANDSHAKE_TIMEOUT_S = 5.0
-#: An attempt that is abandoned after this long demotes its address.
-_ABANDONED_S = 0.25
+#: The minimum duration of an abandoned attempt for its address to be demoted.
+_DEMOTION_THRESHOLD_S = 0.25
 #: The backoff doubles up to a limit, which is low so that a restarted peer is found quickly.
-_PAUSE_MIN_S = 0.02
-_PAUSE_MAX_S = 0.08
-_HANG_UP_PAUSE_MAX_S = 0.25
-_KEYS_PAUSE_MAX_S = 1.0
-#: A connection that has lasted this long resets the backoff.
-_STABLE_S = 1.0
+_BACKOFF_MIN_S = 0.02
+_BACKOFF_MAX_S = 0.08
+_DISCONNECT_BACKOFF_MAX_S = 0.25
+_KEY_ERROR_BACKOFF_MAX_S = 1.0
+#: The minimum connection lifetime that resets the backoff.
+_BACKOFF_RESET_S = 1.0
 #: From Linux's struct tcp_info: retransmits, last_data_sent, last_data_recv (ms ago), and notsent_bytes.
 _TCP_INFO = struct.Struct("=2xB41xI4xI88xI")
 _TCP_INFO_RESOLUTION_S = 0.02
@@ -77,7 +78,7 @@ class Failure(enum.Enum):
     NO_SOCKET = "cannot be reached, because this process cannot open a socket ({detail})"
     UNRESOLVED = "has a host name that does not resolve ({detail})"
     # libzmq does not report the errno.
-    REFUSED = "refuses connections, or there is no route to it"
+    REFUSED = "refuses connections or is unreachable"
     TIMED_OUT = "does not respond to connection attempts (timed out)"
     NO_HANDSHAKE = "accepts connections but does not complete the ZeroMQ handshake"
     HUNG_UP = "closed the connection during the handshake"
@@ -87,8 +88,8 @@ class Failure(enum.Enum):
     NO_KEYS = "has no keys, but its url has one: set keys on that peer"
     OTHER_KEY = "uses keys, but keeps closing handshakes for the key {key}: check that this is its public key"
     KEY_REFUSED = (
-        "does not accept the key of this process: add its public key, {own_key}, to {authorized} on the peers, or, if "
-        "it is a peer itself, make it a member with zmqraft member add"
+        "does not accept the key of this process: add its public key, {own_key}, to {authorized} on the peers "
+        "(for a peer, use zmqraft member add)"
     )
 
     @property
@@ -106,11 +107,11 @@ class Problem(str):
 class Watcher(Protocol):
     """Polls the sockets of connections."""
 
-    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+    def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
         """Start polling a socket for messages, and ``monitor_fd`` for events to pass to `Connection.advance`."""
 
-    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int, /) -> None:
-        """Stop polling both, because they are about to be closed."""
+    def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """Stop polling a socket and its ``monitor_fd``, which are about to be closed."""
 
 
 class Connection:
@@ -151,11 +152,13 @@ class Connection:
         self.monitor_fd = -1
         #: The numeric address of the latest attempt.
         self.address: str | None = None
-        #: The latest failure after trying all addresses, and the number of consecutive failures.
+        #: The latest failure after trying all addresses.
         self.failure: Failure | None = None
+        #: The number of consecutive failures.
         self.failures = 0
-        #: The number of successful handshakes, and the duration of the last setup (three to five round trips).
+        #: The number of successful handshakes.
         self.established = 0
+        #: The duration of the last connection setup (three to five round trips).
         self.setup_s = 0.0
         self._socket_type = socket_type
         self._context = context
@@ -164,8 +167,8 @@ class Connection:
         self._watcher = watcher
         self._monitor: zmq.Socket[bytes] | None = None
         self._tcp_fd = -1
-        # When the lookup or the attempt began.
-        self._began = -math.inf
+        # The start time of the current lookup or attempt.
+        self._started_at = -math.inf
         self._untried: list[str] = []
         self._observed: list[Failure] = []
         self._detail = ""
@@ -180,7 +183,7 @@ class Connection:
                 self._await_lookup(now)
             else:
                 self._time_out(now)
-            # `monitor_fd` is edge-triggered, so a new one must be drained before it signals.
+            # `monitor_fd` is edge-triggered, so a new monitor must be drained before it signals.
             self._read_events(now)
 
     def explain(self, failure: Failure) -> Problem:
@@ -211,7 +214,7 @@ class Connection:
         """Detect transfer progress of the first handshake or of an incomplete message.
 
         Args:
-            received_at: When the owner last read a complete message.
+            received_at: The time at which the owner last read a complete message.
             now: The current time.
 
         Returns:
@@ -223,14 +226,18 @@ class Connection:
         retransmits, sent_ms, arrived_ms, unsent_size = info
         sent_at, arrived_at = now - sent_ms / 1000, now - arrived_ms / 1000
         if self.state is State.CONNECTED:
-            received_at = max(received_at, self._began + self.setup_s)
+            received_at = max(received_at, self._started_at + self.setup_s)
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
         # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.
         return max(arrived_at if is_receiving else -math.inf, sent_at if unsent_size and not retransmits else -math.inf)
 
     def abandon(self, now: float) -> None:
         """Close the connection. If an attempt has stalled, the next connection to this URL tries another address."""
-        if self.address and self.state in (State.CONNECTING, State.HANDSHAKE) and now > self._began + _ABANDONED_S:
+        if (
+            self.address
+            and self.state in (State.CONNECTING, State.HANDSHAKE)
+            and now > self._started_at + _DEMOTION_THRESHOLD_S
+        ):
             self.endpoint.demote(self.address)
         self.close()
 
@@ -244,7 +251,7 @@ class Connection:
 
     def _start(self, now: float) -> None:
         if self._has_input():
-            self.deadline = now + _PAUSE_MAX_S
+            self.deadline = now + _BACKOFF_MAX_S
             return
         self._close_socket()
         self._observed = []
@@ -252,12 +259,12 @@ class Connection:
             self._attempt(self.endpoint.host, now)
         else:
             self.endpoint.refresh()
-            self.state, self._began = State.RESOLVING, now
+            self.state, self._started_at = State.RESOLVING, now
 
     def _await_lookup(self, now: float) -> None:
-        if self.endpoint.is_resolving and now < self._began + _CONNECT_TIMEOUT_S:
+        if self.endpoint.is_resolving and now < self._started_at + _CONNECT_TIMEOUT_S:
             # Polling avoids a cross-thread wake-up mechanism in every owner. Most lookups finish before the first poll.
-            self.deadline = now + min(0.001 + (now - self._began) / 2, _PAUSE_MAX_S)
+            self.deadline = now + min(0.001 + (now - self._started_at) / 2, _BACKOFF_MAX_S)
         elif addresses := self.endpoint.addresses:
             first, *self._untried = addresses
             self._attempt(first, now)
@@ -265,7 +272,7 @@ class Connection:
             self._back_off(Failure.UNRESOLVED, now)
 
     def _attempt(self, address: str, now: float) -> None:
-        self.state, self.address, self._began = State.CONNECTING, address, now
+        self.state, self.address, self._started_at = State.CONNECTING, address, now
         self.deadline = now + (_NEXT_ADDRESS_TIMEOUT_S if self._untried else _CONNECT_TIMEOUT_S)
         try:
             self._open_socket(address)
@@ -279,18 +286,18 @@ class Connection:
 
     def _open_socket(self, address: str) -> None:
         self._close_socket()
-        self.socket = opened = self._context.socket(self._socket_type)
-        set_options(opened, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
-        set_options(opened, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
+        self.socket = sock = self._context.socket(self._socket_type)
+        set_options(sock, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
+        set_options(sock, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
         # Create the receiver first. If that failed after `monitor`, `disable_monitor` would block forever.
         self._monitor = monitor = self._context.socket(zmq.PAIR)
         monitor_url = f"inproc://zmqraft.monitor.{next(_monitor_numbers)}"
-        opened.monitor(monitor_url)
+        sock.monitor(monitor_url)
         monitor.connect(monitor_url)
         self.monitor_fd = int(monitor.getsockopt(zmq.FD))
         if self._watcher is not None:
-            self._watcher.watch(opened, self.monitor_fd)
-        connect(opened, with_key(tcp_url(address, self.endpoint.port), split_key(self.url)[1]), self._keys)
+            self._watcher.watch(sock, self.monitor_fd)
+        connect(sock, with_key(tcp_url(address, self.endpoint.port), split_key(self.url)[1]), self._keys)
 
     def _close_socket(self) -> None:
         if self.socket is None:
@@ -317,7 +324,7 @@ class Connection:
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self.state, self.deadline, self.failure = State.CONNECTED, math.inf, None
             self.established += 1
-            self.setup_s = now - self._began
+            self.setup_s = now - self._started_at
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self._attempt_failed(Failure.REFUSED, now)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
@@ -325,7 +332,7 @@ class Connection:
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
             self._attempt_failed(Failure.NO_KEYS if self._keys else Failure.KEYS_NEEDED, now)
         elif event == zmq.EVENT_DISCONNECTED and self.state is State.CONNECTED:
-            if now > self._began + self.setup_s + _STABLE_S:
+            if now > self._started_at + self.setup_s + _BACKOFF_RESET_S:
                 self.failures = 0
             self._back_off(Failure.LOST, now)
         elif event == zmq.EVENT_DISCONNECTED:
@@ -352,11 +359,11 @@ class Connection:
             self._back_off(max(self._observed, key=[*Failure].index), now)
 
     def _back_off(self, failure: Failure, now: float) -> None:
-        limit_s = _HANG_UP_PAUSE_MAX_S if failure in (Failure.HUNG_UP, Failure.LOST) else _PAUSE_MAX_S
+        limit_s = _DISCONNECT_BACKOFF_MAX_S if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
         if failure.is_key_error:
-            limit_s = _KEYS_PAUSE_MAX_S
+            limit_s = _KEY_ERROR_BACKOFF_MAX_S
         self.state, self.failure = State.WAITING, failure
-        self.deadline = now + min(_PAUSE_MIN_S * 2 ** min(self.failures, 10), limit_s)
+        self.deadline = now + min(_BACKOFF_MIN_S * 2 ** min(self.failures, 10), limit_s)
         self.failures += 1
 
 
@@ -373,14 +380,14 @@ def set_options(target: zmq.Socket[bytes], options: Mapping[int, int | bytes]) -
         except zmq.ContextTerminated:
             raise
         except (TypeError, zmq.ZMQError) as error:
-            raise ConfigurationError(f"ZeroMQ refuses the socket option {option!r}, {value!r}: {error}") from error
+            raise ConfigurationError(f"invalid socket option {option!r}={value!r}: {error}") from error
 
 
 def _tcp_info(descriptor: int) -> tuple[int, ...] | None:
     """Return the `_TCP_INFO` of one of libzmq's descriptors, or None if the system does not provide it."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, struct.error):
-            # With SOCK_NONBLOCK, Python leaves the flags of the descriptor alone, which may have been reused by now.
+            # With SOCK_NONBLOCK, Python does not modify the descriptor's flags. It may have been reused by now.
             borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
             try:
                 return _TCP_INFO.unpack(borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))

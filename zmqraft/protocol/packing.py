@@ -41,5 +41,5 @@ def unpack(first_index: int, table: bytes, data: bytes) -> EntryBatch:
     try:
         ends = table_of(table)
     except ValueError:
-        raise RemoteProtocolError(f"a table of entries cannot have {len(table)} bytes") from None
+        raise RemoteProtocolError(f"offset table size {len(table)} is not a multiple of 4") from None
     return EntryBatch.from_table(first_index, data, ends, 0, len(ends))

@@ -66,7 +66,7 @@ def new_request_ids(count: int) -> list[bytes]:
 
 
 def request_id_seconds(request_id: bytes) -> int:
-    """Return the timestamp of a request id, in seconds since the epoch."""
+    """Return the timestamp in ``request_id``, in seconds since the epoch."""
     return int.from_bytes(request_id[:4], "big")
 
 
@@ -76,7 +76,7 @@ def request_id_age_s(request_id: bytes) -> float:
 
 
 def request_id_to_base64(request_id: bytes) -> str:
-    """Return a request id as 16 characters of base64, as in the state file."""
+    """Return ``request_id`` as 16 characters of base64, as in the state file."""
     return base64.b64encode(request_id).decode("ascii")
 
 

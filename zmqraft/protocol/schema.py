@@ -36,7 +36,7 @@ class FramesProtocol:
 
     - Decoding returns a value for every field. A missing frame becomes None, or `ABSENT` for json, where None means
       null. Extra frames are ignored for forward compatibility, as in zmq-raft.
-    - Encoding takes the same values. Optional ones can be omitted, or given as decoding returns them.
+    - Encoding takes the same values. Optional values can be omitted, or passed as None (`ABSENT` for json).
 
     Args:
         name: The name of the message, for error messages.
@@ -62,19 +62,59 @@ class FramesProtocol:
         self._response, self.response_fields = _codec(f"{name} reply", response, None)
 
     def encode_request(self, *values: Any) -> list[bytes]:
-        """Encode a request. Raises `LocalProtocolError` if the values do not match the schema."""
+        """Encode a request.
+
+        Args:
+            *values: One value for each of `request_fields`.
+
+        Returns:
+            The frames after the message id.
+
+        Raises:
+            LocalProtocolError: The values do not match the schema.
+        """
         return self._request.encode(values)
 
     def decode_request(self, frames: Sequence[bytes]) -> tuple[Any, ...]:
-        """Decode a request. Raises `RemoteProtocolError` if the frames do not match the schema."""
+        """Decode a request.
+
+        Args:
+            frames: The frames after the message id.
+
+        Returns:
+            One value for each of `request_fields`.
+
+        Raises:
+            RemoteProtocolError: The frames do not match the schema.
+        """
         return self._request.decode(frames)
 
     def encode_response(self, *values: Any) -> list[bytes]:
-        """Encode a response. Raises `LocalProtocolError` if the values do not match the schema."""
+        """Encode a response.
+
+        Args:
+            *values: One value for each of `response_fields`.
+
+        Returns:
+            The frames after the message id.
+
+        Raises:
+            LocalProtocolError: The values do not match the schema.
+        """
         return self._response.encode(values)
 
     def decode_response(self, frames: Sequence[bytes]) -> tuple[Any, ...]:
-        """Decode a response. Raises `RemoteProtocolError` if the frames do not match the schema."""
+        """Decode a response.
+
+        Args:
+            frames: The frames after the message id.
+
+        Returns:
+            One value for each of `response_fields`.
+
+        Raises:
+            RemoteProtocolError: The frames do not match the schema.
+        """
         return self._response.decode(frames)
 
     def __repr__(self) -> str:
@@ -89,15 +129,15 @@ def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, t
     for item in schema.split():
         field, _, kind = item.partition(":")
         if repeated:
-            raise ValueError(f"{name}: {field} comes after a field that is repeated")
+            raise ValueError(f"{name}: {field} follows a repeated field")
         optional, repeated = kind.endswith("?"), kind.endswith("*")
         if optional or repeated:
             kind = kind[:-1]
             required = len(fields) if required is None else required
         elif required is not None:
-            raise ValueError(f"{name}: {field} comes after one that may be absent, so it must be optional as well")
+            raise ValueError(f"{name}: required field {field} follows an optional field")
         if kind not in _KINDS:
-            raise ValueError(f"{name}: unknown type {kind!r} of {field}; there are {', '.join(_KINDS)}")
+            raise ValueError(f"{name}: unknown type {kind!r} of {field}; expected one of {', '.join(_KINDS)}")
         fields.append(field)
         kinds += _KINDS[kind]
     required = len(fields) if required is None else required
@@ -176,7 +216,7 @@ class Protocols:
     REQUEST_PACKED_ENTRIES: Final = FramesProtocol(
         "RequestEntries",
         constants.REQUEST_ENTRIES,
-        "previous_index:uint count:nuint? snapshot_offset:uint? takes_packed:bool?",
+        "previous_index:uint count:nuint? snapshot_offset:uint? accepts_packed:bool?",
         "status:uint is_packed_or_leader_id_or_snapshot:json last_index:uint? entries_or_chunk:bytes*",
     )
     REQUEST_CONFIG: Final = FramesProtocol(
@@ -307,8 +347,9 @@ class Protocols:
         "leader_id:string term:uint target_id:string reason:string",
         "",
     )
-    #: Extension: a batch of updates (see ``packing.pack_updates``). If they are consecutive in the log, the response is
-    #: that of RequestUpdate for the last one. Otherwise it is false, and the client resends them individually.
+    #: Extension: a batch of updates (see ``packing.pack_updates``). If the updates are consecutive in the log, the
+    #: response is the RequestUpdate response for the last update. Otherwise it is false, and the client resends each
+    #: update individually.
     #:
     #: A follower forwards its local updates with its ``peer_id``. The empty response requests the next batch, and the
     #: follower finds committed updates in its log.

@@ -21,7 +21,7 @@ _HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\Z")
 _LOOKS_LIKE_IPV4 = re.compile(r"[0-9.]+\Z")
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _KEY = re.compile(r"key=([0-9a-fA-F]{64}|none)\Z")
-#: In address of a key: allows processes with keys to connect to this URL without encryption.
+#: A placeholder for the key in a URL. It allows processes with keys to connect to that URL without encryption.
 NO_KEY = "none"
 
 
@@ -45,7 +45,7 @@ def parse_url(text: str) -> str:
         )
     host, port = _parse_tcp(address if mark else text)
     if host in (_WILDCARD, "0.0.0.0", "[::]"):
-        raise ConfigurationError(f"invalid url {text!r}: {host} is a wildcard; use an address that others can reach")
+        raise ConfigurationError(f"invalid url {text!r}: {host} is a wildcard; use a reachable address")
     return f"{_SCHEME}{host}:{port}{mark}{option.lower()}"
 
 

@@ -163,7 +163,7 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
                     leader.transfer_leadership(target_id).result(WAIT_TIMEOUT_S)
                     leader = cluster.leader()
                 client.request_update(None, b"data")
-            with pytest.raises(RequestError, match="needs the public key of the peer, like the others"):
+            with pytest.raises(RequestError, match="needs the public key of the peer, because the cluster uses keys"):
                 client.request_config_update(None, urls)
         # The encrypted URLs still enforce roles.
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "2", 1000, 1000, 1000)

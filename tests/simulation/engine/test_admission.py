@@ -99,7 +99,7 @@ class TestBootstrap:
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()
         cluster.start("1")
-        assert "only just started" in call(one, Protocols.BOOTSTRAP)[1]
+        assert "still discovering" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.run(3.0)
         assert "no leader can be elected without 2, 3" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.start("2")

@@ -119,7 +119,7 @@ def test_forced_transfer_steps_down_without_zmqraft_peer() -> None:
 def test_target_must_be_other_member() -> None:
     cluster, (leader, *_) = ready()
     for target_id in (leader.id, "4"):
-        with pytest.raises(ValueError, match="leadership can be transferred to one of"):
+        with pytest.raises(ValueError, match="invalid transfer target"):
             leader.running.transfer.begin(target_id, cluster.now, "test", force=False)
     assert not leader.running.transfer.in_progress
 

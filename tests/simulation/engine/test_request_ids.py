@@ -206,7 +206,7 @@ def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> Non
     cluster.update(leader.id, b"data", first)
     cluster.run(0.1)
     assert cluster.result(first) == REJECTED
-    assert "may be forgotten, so the update might be applied twice" in caplog.text
+    assert "may have been evicted, so the update might be applied twice" in caplog.text
     # Updates of clients whose clocks are a little slow are accepted.
     assert cluster.committed(first) is None
     late = cluster.update(leader.id, b"data", new_request_id(cluster.wall - 50))

@@ -73,5 +73,5 @@ def test_committed_configuration_becomes_base() -> None:
 
 def test_rejects_non_increasing_index() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT)])
-    with pytest.raises(ValueError, match="cannot follow"):
+    with pytest.raises(ValueError, match="must be above 5"):
         history.append([(5, TWO)])

@@ -269,9 +269,9 @@ def test_custom_message(schema: ModuleType) -> None:
     [
         ("a:float", "unknown type 'float' of a"),
         ("a", "unknown type '' of a"),
-        ("a:uint? b:uint", "b comes after one that may be absent"),
-        ("a:uint* b:uint", "b comes after a field that is repeated"),
-        ("a:uint* b:uint*", "b comes after a field that is repeated"),
+        ("a:uint? b:uint", "required field b follows an optional field"),
+        ("a:uint* b:uint", "b follows a repeated field"),
+        ("a:uint* b:uint*", "b follows a repeated field"),
     ],
 )
 def test_rejects_invalid_schema(schema: ModuleType, wrong: str, message: str) -> None:

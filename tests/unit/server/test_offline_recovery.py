@@ -192,7 +192,7 @@ def test_recovery_is_idempotent() -> None:
     [
         (urls("2", "3"), "this is the data of '1', so the new members must include it, not only 2, 3"),
         ([("1", "tcp://h:9")], "the url of '1' is tcp://h:9 in the list of new members, but tcp://h:1 in its settings"),
-        ([*ALONE, ("2", "tcp://h:1")], "a peer url is in the list twice"),
+        ([*ALONE, ("2", "tcp://h:1")], "duplicate peer url"),
         ([], "at least one peer"),
     ],
 )

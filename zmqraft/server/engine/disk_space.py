@@ -21,10 +21,11 @@ logger = logging.getLogger(__name__)
 
 #: Minimum interval between disk checks, in seconds. A check never triggers an iteration of its own.
 _CHECK_INTERVAL = 0.1
-#: Interval between a follower's low-space notices, and the lifetime of each, in seconds.
+#: Interval between a follower's low-space notices, in seconds.
 _NOTICE_INTERVAL = 0.5
+#: Lifetime of a notice, in seconds.
 _NOTICE_TTL = 1.5
-#: A peer that has not responded for this many seconds is treated as unavailable.
+#: Seconds without a response before a peer is treated as unavailable.
 _CONTACT_TIMEOUT = 3.0
 
 
@@ -38,14 +39,14 @@ class DiskMonitor:
         self._grace_period = settings.election_timeout_max / 1000
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
-        #: When the next disk check is due.
+        #: The time of the next disk check.
         self.check_at = -math.inf
-        # The other peers that are low on space, and when their notices expire.
+        # The notice expiry time of each other peer that is low on space.
         self._low_until: dict[str, float] = {}
         self._leader: tuple[str | None, int] = (None, 0)
         self._notice_at = -math.inf
-        # A new leader waits until this time for its followers' notices before it acts.
-        self._decide_at = -math.inf
+        # The end of a new leader's grace period, during which it only collects its followers' notices.
+        self._grace_period_end = -math.inf
 
     def tick(self, now: float) -> None:
         """Check the disk if a check is due. Raise StorageError if it fails."""
@@ -53,7 +54,7 @@ class DiskMonitor:
         if leader != self._leader:
             self._leader = leader
             self._notice_at = now
-            self._decide_at = now + self._grace_period
+            self._grace_period_end = now + self._grace_period
         if now >= self.check_at:
             self.check_at = now + _CHECK_INTERVAL
             self._set_shortage(self._log.shortage())
@@ -86,7 +87,7 @@ class DiskMonitor:
 
     def refusal(self, now: float) -> str | None:
         """Return why the leader must reject updates, or None if both it and a quorum have enough space."""
-        if now < self._decide_at:
+        if now < self._grace_period_end:
             return None
         if self.shortage is not None:
             return f"the disk of peer {self._raft.id} is nearly full: {self.shortage}"
@@ -97,19 +98,19 @@ class DiskMonitor:
 
     def successors(self, now: float) -> set[str]:
         """Return the peers that could take over from a leader that is low on space."""
-        if self.shortage is None or now < self._decide_at:
+        if self.shortage is None or now < self._grace_period_end:
             return set()
         peers = self._peers_with_space(now)
         return peers if is_quorum(peers, self._raft.configuration.voters) else set()
 
     def _low_peers(self, now: float) -> set[str]:
-        self._low_until = {peer_id: until for peer_id, until in self._low_until.items() if now < until}
+        self._low_until = {peer_id: expires_at for peer_id, expires_at in self._low_until.items() if now < expires_at}
         return set(self._low_until)
 
     def _peers_with_space(self, now: float) -> set[str]:
         """Return the responsive peers that have not reported low space."""
-        since = now - _CONTACT_TIMEOUT
-        peers = {peer_id for peer_id, progress in self._raft.progress.items() if progress.last_contact >= since}
+        cutoff = now - _CONTACT_TIMEOUT
+        peers = {peer_id for peer_id, progress in self._raft.progress.items() if progress.last_contact >= cutoff}
         if self.shortage is None:
             peers.add(self._raft.id)
         return peers - self._low_peers(now)

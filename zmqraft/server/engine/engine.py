@@ -53,7 +53,7 @@ logger = logging.getLogger(__name__)
 
 #: Identity, message id, type and secret.
 _FRAMES_MIN = 4
-#: Untrusted peer ids are truncated to this many bytes for logging.
+#: Maximum size of an untrusted peer id in a log message, in bytes.
 _SENDER_SIZE_MAX = 40
 _NO_LEADER = (None, 0)
 #: Message types that do not suspend the fast path.
@@ -73,7 +73,7 @@ MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], None]
 
 
 class Changes(NamedTuple):
-    """What has changed since the previous iteration."""
+    """Flags for the state that has changed since the previous iteration."""
 
     #: The role or the term.
     role: bool
@@ -180,17 +180,19 @@ class Engine:
         self._snapshot_members = _zmqraft_members(log.snapshot.context)
         # Whether everything that the queued replies acknowledge is durable.
         self._is_synced = False
-        # The role, term and election phase to which in-flight requests belong, and the leader; see `_after_step`.
+        # The role, term and election phase to which in-flight requests belong; see `_after_step`.
         self._stage = (raft.role, raft.current_term, raft.in_pre_vote)
         self._leader_id = raft.leader_id
         # The state last reported by `take_changes`.
         self._reported: tuple[object, ...] = (None, _NO_LEADER, None, {})
 
-        #: URLs of the other peers, by id. The host keeps a DEALER socket open to each.
+        #: URLs of the other peers, by id. The host keeps a *link* (a DEALER socket) open to each peer.
         self.link_urls: dict[str, str] = {}
-        # The inputs of `link_urls`, the polled peers among them, and the cluster id in their routing ids.
+        # The inputs from which `link_urls` was last computed.
         self._link_sources: tuple[object, ...] = ()
+        # The subset of `link_urls` that is polled.
         self._polled: dict[str, str] = {}
+        # The cluster id in the routing ids of the current links.
         self._link_cluster_id = identities.cluster_id
         self._update_links(now)
 
@@ -208,7 +210,7 @@ class Engine:
 
     @property
     def known_urls(self) -> dict[str, str]:
-        """URLs of the members and of all other peers that this one may need to contact, by id."""
+        """URLs of the members and of all other peers that this peer may need to contact, by id."""
         return (self.raft.peer_urls if self.raft.is_leader else self.link_urls) | self.raft.configuration.urls
 
     def learners(self, now: float) -> dict[str, str]:
@@ -241,7 +243,7 @@ class Engine:
 
     @property
     def catch_up_progress(self) -> CatchUpProgress | None:
-        """How much of the log a learner has copied, or None for a member."""
+        """A learner's catch-up progress, or None for a member."""
         return self._catch_up.progress if self.raft.role is Role.LEARNER else None
 
     def _poll_report(self, now: float) -> tuple[str, int, bool]:
@@ -291,7 +293,7 @@ class Engine:
     # --- inputs -----------------------------------------------------------------------------------------------------
 
     def open_intake(self, now: float, wall_seconds: float) -> Intake:
-        """Return the intake for messages from the ROUTER socket. Pass those that it declines to `receive_request`."""
+        """Return the intake for messages from the ROUTER socket. Pass declined messages to `receive_request`."""
         self._is_synced = False
         self._clock.update(now, wall_seconds)
         self._clients.open_intake()
@@ -309,8 +311,8 @@ class Engine:
     def receive_local_updates(self, updates: Iterable[tuple[bytes, bytes]], now: float, wall_seconds: float) -> None:
         """Accept (request id, data) pairs from the local application, or forward them to the leader.
 
-        No replies are sent. Updates with an invalid id or without data are dropped, and so are all updates unless
-        `accepts_local_updates` is true.
+        No replies are sent. Updates with an invalid id or without data are dropped. If `accepts_local_updates` is
+        false, all updates are dropped.
         """
         # Consume the iterable even if the updates are dropped, because the application keeps adding to it until then.
         updates = [update for update in updates if len(update[0]) == constants.REQUEST_ID_SIZE and update[1]]
@@ -420,7 +422,7 @@ class Engine:
         sender = b"".join(names[:1])[:_SENDER_SIZE_MAX].decode(errors="replace")
         if self.counters.record_wrong_secret(sender, now):
             logger.warning(
-                "%s: ignoring %s, which has a wrong secret: peers and clients need the secret of their cluster",
+                "%s: ignoring %s, which has a wrong secret; configure it with this cluster's secret",
                 self.settings.id,
                 f"peer {sender!r}" if sender else "a client",
             )
@@ -432,8 +434,8 @@ class Engine:
     def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> bool:
         """Handle a message from the DEALER socket of a peer. Drop it unless it matches a request in flight.
 
-        Returns whether an iteration is needed. Often none is: an idle leader mostly receives heartbeat responses, and a
-        follower mostly receives receipts for forwarded updates.
+        Returns whether an iteration is needed. That is often not the case: an idle leader mostly receives heartbeat
+        responses, and a follower mostly receives acknowledgments for forwarded updates.
         """
         self._is_synced = False
         fast_path = self.fast_path
@@ -545,7 +547,7 @@ class Engine:
     def _tick(self, now: float, wall_seconds: float) -> None:
         """Check the wall clock, the Raft timers, the background sync and the free disk space."""
         self._clock.update(now, wall_seconds)
-        if self._clock.lasting_jump:
+        if self._clock.persistent_jump:
             self._handle_clock_jump(now)
         self.raft.tick(now)
         self.writer.check_sync(now)
@@ -568,7 +570,7 @@ class Engine:
         logger.warning(
             "%s: the system clock has jumped by %+.0f s; using the new time. Check the time synchronization",
             self.settings.id,
-            self._clock.lasting_jump,
+            self._clock.persistent_jump,
         )
         if self.raft.is_leader and len(self.raft.configuration.peers) > 1:
             logger.warning("%s: transferring leadership, because the clock of this peer may be wrong", self.raft.id)
@@ -576,7 +578,7 @@ class Engine:
         self._clock.accept_jump()
 
     def _propose(self, now: float) -> None:
-        """Propose the pending updates, followed by the next configuration if one is due.
+        """Propose the pending updates, followed by the next configuration, if any.
 
         While every link is busy, updates accumulate instead, so that they share one sync. They must precede any other
         new entry, because their indexes are already assigned.
@@ -598,7 +600,7 @@ class Engine:
             self._clients.hold()
 
     def _next_change(self, now: float) -> ConfigChange | None:
-        """Return the next configuration to propose: a final one, an operator's change, or a promotion."""
+        """Return the next configuration to propose: a final configuration, an operator's change, or a promotion."""
         updates = self._clients.config_updates
         if self.raft.needs_final_configuration:
             configuration = self.raft.configuration.final
@@ -698,7 +700,7 @@ class Engine:
                 self.link_lost(peer_id, now)
 
     def _update_links(self, now: float) -> None:
-        """Keep a link to every peer that this one may need to contact."""
+        """Keep a link to every peer that this peer may need to contact."""
         raft = self.raft
         polled = self.learners(now) if raft.is_leader else {} if raft.is_admitted else self.admission.urls
         polled.pop(raft.id, None)
@@ -713,7 +715,7 @@ class Engine:
         self.link_urls = urls | polled
 
     def _log_sources(self) -> list[str]:
-        """Return the peers from which a learner may copy the log."""
+        """Return the peers from which a learner may catch up."""
         if self.raft.role is not Role.LEARNER:
             return []
         leader_id = self.admission.leader_id
@@ -728,7 +730,7 @@ class Engine:
 
     @property
     def has_client_work(self) -> bool:
-        """Whether `on_apply` has left work for an iteration. Local updates leave none, as they need no reply."""
+        """Whether `on_apply` has queued work for an iteration. Local updates need no reply, so they queue no work."""
         return self.has_replies or self._clients.config_updates.deadline < math.inf
 
     def take_replies(self) -> ReplyQueue:
@@ -793,8 +795,8 @@ class Engine:
     def take_restore(self) -> SnapshotBase | None:
         """Return the snapshot that the state machine must restore, or None.
 
-        The host restores it after the entries that `take_committed` has already returned, and before any later ones. It
-        then calls `on_apply` with the snapshot's index.
+        The host restores it after the entries that `take_committed` has already returned, and before any later entries.
+        It then calls `on_apply` with the snapshot's index.
         """
         snapshot, self._restore = self._restore, None
         return snapshot
@@ -813,7 +815,7 @@ class Engine:
         self.raft.log.compact(snapshot.index)
 
     def set_compaction_blocker(self, reason: str | None) -> None:
-        """Set the reason, reported to clients, why the log cannot be compacted yet. None clears it."""
+        """Set the description for clients of what blocks compaction. None clears it."""
         self._clients.compaction_waits_for = reason
 
     def _install(self, snapshot: SnapshotBase) -> None:

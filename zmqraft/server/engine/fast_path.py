@@ -31,7 +31,7 @@ __all__ = ["deadline_of", "has_to_send", "take_append", "take_reply"]
 
 #: Maximum time between two iterations of an idle peer, in seconds.
 _IDLE_INTERVAL = 0.5
-#: Without new updates, the fast path stays enabled for this multiple of `Limits.fast_path_s`.
+#: Duration of the fast path without new updates, as a multiple of `Limits.fast_path_s`.
 _IDLE_FACTOR = 5
 
 
@@ -53,9 +53,9 @@ class FastPath:
         self._clients = clients
         self._outbound = outbound
         self._poller = poller
-        #: When the next full iteration is due; -inf while suspended.
+        #: The deadline for the next full iteration; -inf while suspended.
         self.until = -math.inf
-        #: When the engine must check its timers, even on the fast path.
+        #: The deadline for the next timer check, which also applies on the fast path.
         self.tick_at = -math.inf
         #: Whether the current iteration is on the fast path.
         self.is_active = False
@@ -114,7 +114,7 @@ class FastPath:
         )
 
     def idle_until(self, now: float) -> float:
-        """Return until when the host may leave responses from peers unread, or -inf if it must read them at once.
+        """Return the deadline for reading responses from peers, or -inf if the host must read them immediately.
 
         An idle leader receives only heartbeat responses. It reads them when the next heartbeats are due, which saves a
         wake-up per response.

@@ -3,8 +3,8 @@
 A transfer spans several loop iterations:
 
 1. The leader stops accepting updates, and holds new client requests.
-2. Once the target has every entry and no request to it is in flight, the leader sends a transfer notice to all zmqraft
-   peers. From then on it sends nothing.
+2. Once the target has every entry and no request to it is in flight, the leader sends a transfer notice (the
+   thesis's TimeoutNow, but broadcast) to all zmqraft peers. From then on it sends nothing.
 3. Shortly afterwards, the leader steps down. The notice has ended the leader lease of the followers, so they and the
    old leader can vote for the target.
 4. The held requests are redirected as soon as the new leader is known.
@@ -36,8 +36,8 @@ logger = logging.getLogger(__name__)
 
 #: Delay between sending the notice and stepping down, in seconds: about the time that the notice needs to arrive.
 _STEP_DOWN_DELAY = 0.002
-#: Delay of an iteration that is due immediately, in seconds.
-_SOON = 0.0005
+#: Poll interval while a transfer is pending, in seconds.
+_POLL_INTERVAL = 0.0005
 #: Interval between transfer attempts of a leader whose disk is nearly full, in seconds.
 _DISK_RETRY_INTERVAL = 1.0
 
@@ -66,10 +66,11 @@ class LeadershipTransfer:
         self.attempt: _Attempt | None = None
         #: Whether the notice has been sent, so that the leader must send nothing more.
         self.notice_sent = False
-        # When the attempt ends, or after that, when the held requests are released at the latest.
+        # During an attempt: its timeout. Afterwards: the deadline for releasing the held requests.
         self._deadline = -math.inf
-        # When a removed leader begins its transfer, even if the state machine has not applied the removal.
-        self._leave_at = math.inf
+        # The deadline for a removed leader to start its transfer, even if the state machine has not applied the
+        # removal.
+        self._removal_deadline = math.inf
         self._disk_retry_at = -math.inf
 
     @property
@@ -92,15 +93,18 @@ class LeadershipTransfer:
         raft = self._raft
         if not raft.is_leader or self.attempt is not None:
             return
-        others = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
-        if target_id is not None and target_id not in others:
-            raise ValueError(f"leadership can be transferred to one of {others}, not to {target_id!r}")
+        candidates = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
+        if target_id is not None and target_id not in candidates:
+            raise ValueError(f"invalid transfer target {target_id!r}; expected one of {candidates}")
         self._fast_path.suspend()
-        self.attempt = _Attempt(raft.current_term, others if target_id is None else [target_id], reason, force)
+        self.attempt = _Attempt(raft.current_term, candidates if target_id is None else [target_id], reason, force)
         self._deadline = now + self._timeout
 
     def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
-        """Transfer to the most up-to-date of the given peers with free space. Return whether any is eligible."""
+        """Transfer leadership to the most up-to-date peer in ``peer_ids``, which must all have free disk space.
+
+        Returns False if no peer is eligible.
+        """
         raft, members = self._raft, dict(self._raft.configuration.peers)
         eligible = [
             (raft.progress[peer_id].match, peer_id)
@@ -113,7 +117,10 @@ class LeadershipTransfer:
         return bool(eligible)
 
     def advance(self, actions: list[LinkAction], peer_ids: Collection[str], now: float) -> None:
-        """Take the next step of the attempt, or begin one on a removed leader. Notices go to ``peer_ids``."""
+        """Advance the current transfer, or start a transfer if this leader was removed from the cluster.
+
+        Transfer notices are sent to ``peer_ids``.
+        """
         raft, attempt = self._raft, self.attempt
         if attempt is None:
             self._leave_cluster(now)
@@ -129,9 +136,9 @@ class LeadershipTransfer:
 
     def _leave_cluster(self, now: float) -> None:
         """Begin the transfer of a removed leader, once the removal has been acknowledged to its client."""
-        if self._leave_at == math.inf:
-            self._leave_at = now + self._timeout
-        if self._is_removal_applied or now >= self._leave_at:
+        if self._removal_deadline == math.inf:
+            self._removal_deadline = now + self._timeout
+        if self._is_removal_applied or now >= self._removal_deadline:
             logger.info("%s: this peer was removed from the cluster; transferring leadership", self._raft.id)
             self.begin(None, now, f"{self._raft.id} was removed from the cluster", force=True)
 
@@ -166,7 +173,7 @@ class LeadershipTransfer:
 
     def on_leadership_lost(self) -> None:
         """Cancel the pending transfer of a removed leader."""
-        self._leave_at = math.inf
+        self._removal_deadline = math.inf
 
     def next_deadline(self, now: float) -> float:
         """Return when the next step is due if no message arrives first."""
@@ -174,9 +181,9 @@ class LeadershipTransfer:
             return self._deadline
         if self.attempt is not None:
             # A new attempt has sent nothing yet, so no response would trigger the next iteration.
-            return now + _SOON
+            return now + _POLL_INTERVAL
         if self._raft.is_removed:
-            return now + _SOON if self._is_removal_applied else self._leave_at
+            return now + _POLL_INTERVAL if self._is_removal_applied else self._removal_deadline
         return math.inf
 
 

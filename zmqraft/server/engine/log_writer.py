@@ -40,7 +40,7 @@ class LogWriter:
         log: The log.
         persistence: The state file.
         limits: Source of the batch size at which syncs move to the background.
-        timeout: How long a background sync may take before the leader steps down, excluding `Raft.timeout_extension`.
+        timeout: Time limit for a background sync before the leader steps down, excluding `Raft.timeout_extension`.
         on_truncate: Called before uncommitted entries are truncated.
     """
 
@@ -142,7 +142,7 @@ class LogWriter:
         return is_eligible and (is_slow or self.running_sync is not None)
 
     def begin_sync(self, now: float) -> None:
-        """Prepare a background sync, unless one is in flight. Entries appended meanwhile wait for the next one."""
+        """Prepare a background sync, unless one is in flight. Later entries wait for the next sync."""
         if self.running_sync is not None:
             return
         self._unsynced_size = 0
@@ -170,7 +170,7 @@ class LogWriter:
 
     @property
     def sync_deadline(self) -> float:
-        """When the sync in flight becomes overdue."""
+        """The deadline for the sync in flight."""
         sync = self.running_sync
         return math.inf if sync is None else sync.started_at + self._timeout + self._raft.timeout_extension
 

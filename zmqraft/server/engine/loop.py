@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 #: Approximate maximum size of a batch passed to the state machine, in bytes.
 APPLY_SIZE_MAX = 1024 * 1024
-#: An iteration that begins this many seconds late indicates a stall of the application, the disk or the machine.
+#: Minimum delay of an iteration, in seconds, that counts as a stall of the application, the disk or the machine.
 _STALL_THRESHOLD = 0.05
 
 
@@ -59,7 +59,7 @@ class Host(Protocol):
         """Restore the state machine from a leader's snapshot, after the entries of earlier `apply` calls."""
 
     def on_changes(self, changes: Changes) -> None:
-        """React to changes. Called before any message is sent to a new peer."""
+        """Handle a change of role, leader, configuration or links. Called before any message is sent to a new peer."""
 
     def tick(self, now: float) -> float:
         """Run the host's own due work, and return the deadline for the next call."""
@@ -76,16 +76,16 @@ class HostLoop:
         self._engine = engine
         self._host = host
         self._apply_size_max = apply_size_max
-        #: When the next iteration is due if no message arrives first.
+        #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
         self._host_deadline = -math.inf
-        self._began = -math.inf
+        self._started_at = -math.inf
 
     def begin(self) -> bool:
-        """Receive messages, and begin an iteration if one is needed. Return whether it was."""
+        """Receive messages, and begin an iteration if necessary. Return whether an iteration has begun."""
         engine, host = self._engine, self._host
         has_work = host.receive(self.deadline)
-        self._began = now = host.now()
+        self._started_at = now = host.now()
         is_due = now >= self.deadline
         if is_due and not has_work and now < min(self._host_deadline, self.deadline + _STALL_THRESHOLD):
             heartbeats = engine.take_heartbeats(now)
@@ -106,12 +106,12 @@ class HostLoop:
     def finish(self) -> None:
         """Write and sync, then reply, apply committed entries, and send messages to other peers."""
         engine, host, raft = self._engine, self._host, self._engine.raft
-        synced_index, began = raft.synced_index, host.now()
-        if began > self._began + _STALL_THRESHOLD and not raft.is_leader:
+        synced_index, sync_start = raft.synced_index, host.now()
+        if sync_start > self._started_at + _STALL_THRESHOLD and not raft.is_leader:
             # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
-            raft.note_write(began - self._began, began)
-        actions = engine.finish_iteration(began)
-        finished = host.now()
+            raft.note_write(sync_start - self._started_at, sync_start)
+        actions = engine.finish_iteration(sync_start)
+        sync_end = host.now()
         if (sync := engine.writer.take_sync()) is not None:
             host.sync(sync)
         # Replies go first, because leaders and clients are waiting for them. The rest is mostly commit notices.
@@ -119,12 +119,12 @@ class HostLoop:
         if self._apply():
             host.reply(engine.take_replies())
         if raft.synced_index > synced_index:
-            engine.counters.sync_seconds.add(finished - began)
-            raft.note_write(finished - self._began, finished)
-        engine.counters.record_commit(raft.commit_index, finished)
+            engine.counters.sync_seconds.add(sync_end - sync_start)
+            raft.note_write(sync_end - self._started_at, sync_end)
+        engine.counters.record_commit(raft.commit_index, sync_end)
         if (changes := engine.take_changes()) is not None:
             if changes.leader:
-                self._report_leader(finished, host.wall_seconds())
+                self._report_leader(sync_end, host.wall_seconds())
             host.on_changes(changes)
         if actions:
             host.send(actions)

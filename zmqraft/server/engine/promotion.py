@@ -18,9 +18,9 @@ from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, cha
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, Report
 
-#: If new peers make no progress for this many seconds, a change proceeds anyway, provided that no quorum needs them.
+#: Seconds without catch-up progress before a change proceeds anyway, if a quorum exists without the new peers.
 _GRACE_PERIOD = 1.0
-#: If a quorum does need them, the change is rejected after this many seconds.
+#: Seconds without catch-up progress before a change is rejected, if every quorum depends on the new peers.
 _TIMEOUT = 8.0
 
 
@@ -38,21 +38,23 @@ class Promotion:
         self._listed = dict(settings.peer_urls)
         self._identities = identities
         self._poller = poller
-        # The pending change, the bytes copied by each of its new peers, and when that last changed.
+        # The pending change.
         self._change: ClusterConfiguration | None = None
+        # The bytes downloaded by each new peer.
         self._copied: dict[str, int] = {}
+        # The time at which `_copied` last changed.
         self._progress_at = 0.0
 
     def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
         """Return the URLs of the peers that the peer list or ``change`` would add, by id."""
-        return self._new_listed() | ({} if change is None else self._awaited(change, now))
+        return self._listed_non_members() | ({} if change is None else self._awaited_peers(change, now))
 
-    def _new_listed(self) -> dict[str, str]:
+    def _listed_non_members(self) -> dict[str, str]:
         raft = self._raft
         known = {raft.id, *raft.configuration.urls, *raft.removed}
         return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
 
-    def _awaited(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
+    def _awaited_peers(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
         """Return the peers that a change adds, and its existing members that may not be admitted."""
         if not change.is_joint:
             return {}
@@ -74,9 +76,9 @@ class Promotion:
         raft = self._raft
         if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.has_committed_in_term:
             return None
-        ready = {id for id, each in self._poller.recent(now).items() if _is_ready(id, each)}
+        ready = {id for id, report in self._poller.recent(now).items() if _is_ready(id, report)}
         change = None
-        for peer_id, url in self._new_listed().items():
+        for peer_id, url in self._listed_non_members().items():
             if peer_id in ready:
                 # The list may conflict with the configuration, for example by reusing a member's URL for a new id.
                 with contextlib.suppress(ChangeRefusedError):
@@ -91,14 +93,16 @@ class Promotion:
         """
         raft, reports = self._raft, self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
-        missing = self._awaited(change, now).keys() - admitted
+        missing = self._awaited_peers(change, now).keys() - admitted
         if not missing:
             return True
         # Keeping up with new writes is not progress: such a peer is blocked by something else, possibly this change.
-        copied = {id: each.copied_size for id, each in reports.items() if id in missing and not each.is_caught_up}
+        copied = {id: report.copied_size for id, report in reports.items() if id in missing and not report.is_caught_up}
         if change is not self._change or copied != self._copied:
             self._change, self._copied, self._progress_at = change, copied, now
-        responsive = {peer_id for peer_id, each in raft.progress.items() if now < each.last_contact + REPORT_TTL / 2}
+        responsive = {
+            peer_id for peer_id, progress in raft.progress.items() if now < progress.last_contact + REPORT_TTL / 2
+        }
         if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
             # A recovering member may itself be waiting for this change, if it removes a failed member.
             return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
@@ -106,6 +110,6 @@ class Promotion:
             return False
         raise ChangeRefusedError(
             "Error",
-            f"a quorum would need {', '.join(sorted(missing))}, which the leader cannot reach or which is not "
-            "admitted (see its log). Start new peers first, remove dead members first, and change one member at a time",
+            f"a quorum would need {', '.join(sorted(missing))}, which is unreachable or not admitted; "
+            "start new peers and remove dead members first",
         )

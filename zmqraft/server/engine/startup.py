@@ -85,18 +85,18 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
     If the snapshot has none, the base comes from the state file, or else is derived from the first change. The
     configured peer list may have been edited, so it is used only if nothing is stored.
     """
-    later: list[tuple[int, ClusterConfiguration]] = []
+    configurations: list[tuple[int, ClusterConfiguration]] = []
     for index in log.config_indexes():
         if index >= log.first_index:
             try:
-                later += configurations_of(log.read(index, index, 0))
+                configurations += configurations_of(log.read(index, index, 0))
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
     context = log.snapshot.context
     if context.peers is not None:
-        return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, later)
+        return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, configurations)
     base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
     if (persistence.peers_index or 0) >= log.first_index or persistence.peers is None:
-        change = later[0][1] if later else base
+        change = configurations[0][1] if configurations else base
         base = ClusterConfiguration(change.old or change.peers)
-    return ConfigurationHistory(base, 0, later)
+    return ConfigurationHistory(base, 0, configurations)

@@ -17,8 +17,9 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.config.validation import camel_case
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
-#: Bucket upper bounds for histograms of durations and of entry counts.
+#: Bucket upper bounds for duration histograms, in seconds.
 SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+#: Bucket upper bounds for histograms of entry counts.
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 
 _SHARED_SETTINGS: Final = (
@@ -33,8 +34,9 @@ _SHARED_SETTINGS: Final = (
 _RECENT_WEIGHT: Final = 1 / 16
 #: Length of the leader history.
 _LEADERS_MAX: Final = 20
-#: Maximum number of tracked senders of a wrong secret, and the interval between warnings about each, in seconds.
+#: Maximum number of tracked senders with a wrong secret.
 _WRONG_SECRETS_MAX: Final = 16
+#: Interval between warnings about the same sender, in seconds.
 _WARNING_INTERVAL: Final = 3600.0
 
 
@@ -70,7 +72,7 @@ class Counters:
         self.commit_seconds = Histogram(SECONDS)
         #: Updates per proposed batch.
         self.batch_entries = Histogram(ENTRIES)
-        #: Elections started by this peer, and new leaders seen by it.
+        #: Counts of the elections that this peer has started, and of the new leaders that it has seen.
         self.elections = self.leader_changes = 0
         #: Time of the last leader change.
         self.leader_since = now
@@ -78,8 +80,9 @@ class Counters:
         self.leaders: deque[tuple[str | None, int, float, str]] = deque(maxlen=_LEADERS_MAX)
         # (last index, proposal time) of each uncommitted batch.
         self._proposed: deque[tuple[int, float]] = deque()
-        # When each sender last used a wrong secret, and when to warn about it again.
+        # The time of each sender's last wrong secret.
         self._wrong_secret_at: dict[str, float] = {}
+        # The earliest time for the next warning about each sender.
         self._warn_at: dict[str, float] = {}
 
     def record_proposal(self, last_index: int, count: int, now: float) -> None:
@@ -122,7 +125,7 @@ class Counters:
             "leaderChanges": self.leader_changes,
             "leaders": [list(leader) for leader in self.leaders],
             "elections": self.elections,
-            "wrongSecrets": {sender: now - at for sender, at in self._wrong_secret_at.items()},
+            "wrongSecrets": {sender: now - seen_at for sender, seen_at in self._wrong_secret_at.items()},
             "recentSyncSeconds": self.sync_seconds.recent,
             "syncSeconds": self.sync_seconds.to_value(),
             "commitSeconds": self.commit_seconds.to_value(),

@@ -192,8 +192,8 @@ class ZmqRpcSocket(Connection):
             # The wrong process may be listening at this address.
             self.endpoint.demote(self.address)
             self._close_socket()
-            self.state, self.deadline = State.WAITING, self._began + _RESET_INTERVAL_MIN_S
-        elif now > self._began + _STALLED_S:
+            self.state, self.deadline = State.WAITING, self._started_at + _RESET_INTERVAL_MIN_S
+        elif now > self._started_at + _STALLED_S:
             # Time out now, or periodic resets would keep the link from ever trying the next address.
             self._time_out(now)
         else:

@@ -25,20 +25,21 @@ from zmqraft.protocol.schema import Protocols
 _APPEND_FRAMES = 9
 #: Identity, message id, type, secret.
 _HEAD_FRAMES = 4
-#: The same, plus the sender's id if it is a peer.
+#: The head frames, plus the sender's id if the sender is a peer.
 _UNAUTHENTICATED_FRAMES = 5
 #: A batch of updates adds an offset table and a data frame to the header.
 _UPDATES_FRAMES = 6
 #: Bytes per update in the offset table.
 _TABLE_ITEM_SIZE = 4
-#: `Intake.drain` returns at most this many unauthenticated messages. The rest are counted as a flood.
+#: Maximum number of unauthenticated messages that `Intake.drain` returns. Further messages are counted as a flood.
 _UNAUTHENTICATED_MAX = 16
-#: `Intake.drain` returns early after this many unconsumed messages, or this many bytes of them.
+#: Maximum number of unconsumed messages per `Intake.drain`.
 _OTHERS_MAX = 1024
+#: Maximum total size of those messages, in bytes.
 _OTHERS_SIZE_MAX = 16 * 1024 * 1024
 #: The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
 _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
-#: `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats. The
+#: Maximum frames skipped per `Intake.drain` (about 25 ms), so that a huge message cannot delay heartbeats. The
 #: compiled module skips more in the same time.
 _SKIPPED_FRAMES_MAX = 16 * 1024
 #: Capacity of the cache of authenticated connections.
@@ -161,9 +162,9 @@ class Intake:
         self._first_index = 1
         #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
         self.is_skipping = False
-        #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their
-        #: connections, or -1.
+        #: The number of flood messages that the last `drain` dropped.
         self.flood_count = 0
+        #: The file descriptor of a flooding connection, or -1.
         self.flood_source = -1
         #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A
         #: connection may be reported more than once.
@@ -254,14 +255,14 @@ class Intake:
         If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
         frame count (at most 9). Rejected messages are listed in `denied`.
         """
-        others: list[tuple[list[bytes], EntryBatch | None]] = []
-        others_size, skippable, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
+        unconsumed: list[tuple[list[bytes], EntryBatch | None]] = []
+        unconsumed_size, skip_budget, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
         self.flood_count, self.flood_source = 0, -1
         self.denied, self.new_connections = [], []
-        while count_max > 0 and len(others) < _OTHERS_MAX and others_size < _OTHERS_SIZE_MAX:
-            while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skippable > 0:
+        while count_max > 0 and len(unconsumed) < _OTHERS_MAX and unconsumed_size < _OTHERS_SIZE_MAX:
+            while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
                 socket.recv()
-                skippable -= 1
+                skip_budget -= 1
             self.is_skipping = is_skipping
             if is_skipping:
                 break
@@ -292,9 +293,9 @@ class Intake:
             while has_secret and size <= size_max and socket.getsockopt(zmq.RCVMORE):
                 frames.append(socket.recv())
                 size += _cost(frames[-1])
-            others_size += size
-            others.append(split_entries(frames) if size <= size_max else (frames[:1], None))
-        return others
+            unconsumed_size += size
+            unconsumed.append(split_entries(frames) if size <= size_max else (frames[:1], None))
+        return unconsumed
 
     def forget_connections(self) -> None:
         """Clear the connection cache, so that each connection is reported in `new_connections` again."""

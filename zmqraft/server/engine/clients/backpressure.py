@@ -1,7 +1,7 @@
 """Limits the memory used by replies that clients have not read yet.
 
 libzmq's high-water mark is not enough: it counts messages regardless of size, and libzmq does not expose the queue
-length. This module does the accounting, and `zmqraft.server.transport.tracking` feeds it from the socket.
+length. This module does the accounting, and `zmqraft.server.transport.tracking` reports sent replies to it.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from zmqraft.constants import MAX_LOG_ENTRY_DATA_SIZE
 if TYPE_CHECKING:
     from zmq import MessageTracker
 
-#: Limits on unread replies in bytes, per client and in total. The total scales with the maximum entry size.
+#: Maximum bytes of unread replies per client.
 CLIENT_SIZE_MAX = 16 * 1024 * 1024
+#: Maximum bytes of unread replies for all clients. It scales with the maximum entry size.
 TOTAL_SIZE_MAX = 48 * 1024 * 1024
-#: Smaller replies are not counted, because the high-water mark bounds them well enough.
+#: Minimum size of a counted reply, in bytes. The high-water mark is a sufficient bound for smaller replies.
 _COUNTED_SIZE_MIN = 512
-#: Tracking a message costs about 30 µs, so only one is tracked per this many bytes.
+#: Bytes sent between tracked messages. Tracking a message costs about 30 µs.
 _TRACK_INTERVAL_SIZE = 512 * 1024
-#: At this many clients, those without tracked messages are evicted.
+#: Maximum number of clients before clients with no tracked messages are evicted.
 _CLIENTS_MAX = 4096
 #: Seconds between polls of all trackers while the total limit is reached.
 _POLL_INTERVAL = 0.01
@@ -43,8 +44,8 @@ class _Backlog:
 class UnreadReplies:
     """Byte counts of the replies that clients have not read yet.
 
-    A reply is counted in two stages: from `add_pending` until `clear_pending`, and from `add_sent` until
-    libzmq has transmitted it or the connection has closed.
+    A reply is *pending* from `add_pending` until the event loop dequeues it and calls `clear_pending`. It is *sent*
+    from `add_sent` until libzmq has transmitted it or the connection has closed.
 
     Args:
         entry_size_max: Maximum entry size in bytes. Several clients must be able to read such an entry concurrently.
@@ -53,19 +54,23 @@ class UnreadReplies:
     def __init__(self, entry_size_max: int = MAX_LOG_ENTRY_DATA_SIZE) -> None:
         self._total_factor = max(1, entry_size_max // MAX_LOG_ENTRY_DATA_SIZE)
         self._pending: dict[bytes, int] = {}
-        #: Bytes of replies that the host has not collected yet.
+        #: Bytes of replies that the event loop has not dequeued yet.
         self.pending_size = 0
         self._backlogs: dict[bytes, _Backlog] = {}
         self._sent_size = 0
         self._polled_at = 0.0
 
     def add_pending(self, identity: bytes, size: int) -> None:
-        """Count a reply of ``size`` bytes until the host collects it. May be called from any thread."""
+        """Count a reply of ``size`` bytes until the event loop dequeues it.
+
+        Other threads may call this, but it takes no lock, so the counts are then approximate: concurrent updates can be
+        lost. `clear_pending` resets the counts, so errors do not accumulate.
+        """
         self._pending[identity] = self._pending.get(identity, 0) + size
         self.pending_size += size
 
     def clear_pending(self) -> None:
-        """Record that the host has collected all counted replies."""
+        """Record that the event loop has dequeued all pending replies."""
         self._pending.clear()
         self.pending_size = 0
 
@@ -77,7 +82,7 @@ class UnreadReplies:
         if backlog is None:
             if len(self._backlogs) >= _CLIENTS_MAX:
                 self._poll_all()
-                self._backlogs = {key: each for key, each in self._backlogs.items() if each.trackers}
+                self._backlogs = {key: tracked for key, tracked in self._backlogs.items() if tracked.trackers}
             backlog = self._backlogs[identity] = _Backlog()
         backlog.size += size
         backlog.untracked_size += size

@@ -22,8 +22,9 @@ from zmqraft.protocol.url import NO_KEY, parse_url, split_key
 #: Seconds between "accepted" replies to waiting clients, which otherwise fail over after 500 ms.
 _ACCEPT_INTERVAL = 0.2
 
-#: Limits on the number of consumers and on the length of their names.
+#: Maximum number of consumers.
 _CONSUMERS_MAX = 100
+#: Maximum length of a consumer name, in characters.
 _NAME_SIZE_MAX = 100
 
 _Route = tuple[bytes, bytes]
@@ -62,21 +63,23 @@ def change_to(current: ClusterConfiguration, value: object) -> ClusterConfigurat
     if not value:
         raise ChangeRefusedError("AssertionError", "at least one peer must be defined in a cluster")
     peers = [_peer_of(item) for item in value]
-    for position, what in enumerate(("id", "url")):
+    for position, field in enumerate(("id", "url")):
         if len({split_key(peer[position])[0] for peer in peers}) != len(peers):
-            raise ChangeRefusedError("AssertionError", f"peer {what} must be unique")
+            raise ChangeRefusedError("AssertionError", f"peer {field} must be unique")
     ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
     urls = dict(current.peers)
-    replaced = 0
+    key_changes = 0
     for peer_id, url in peers:
         address, key = split_key(url)
         # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
         if (urls.get(peer_id, url) != url and not key) or ids.get(address, peer_id) != peer_id:
             raise ChangeRefusedError("AssertionError", "new peers must be consistent with current configuration")
         if not key and _has_keys((*current.peers, *peers)):
-            raise ChangeRefusedError("Error", f"{url} needs the public key of the peer, like the others: {url}?key=...")
-        replaced += split_key(urls.get(peer_id, ""))[1] not in ("", key)
-    if replaced > 1:
+            raise ChangeRefusedError(
+                "Error", f"{url} needs the public key of the peer, because the cluster uses keys: {url}?key=..."
+            )
+        key_changes += split_key(urls.get(peer_id, ""))[1] not in ("", key)
+    if key_changes > 1:
         # A member that misses the change might be left with no peer that it can authenticate.
         raise ChangeRefusedError("Error", "only one member can change its key at a time")
     if urls == dict(peers):
@@ -95,16 +98,18 @@ def consumer_change(current: ClusterConfiguration, name: str, index: int | None)
         ChangeRefusedError: The name is invalid, or there are too many consumers.
     """
     if not 0 < len(name) <= _NAME_SIZE_MAX:
-        raise ChangeRefusedError("Error", f"the name of a consumer must have 1 to {_NAME_SIZE_MAX} characters")
+        raise ChangeRefusedError("Error", f"a consumer name must have 1 to {_NAME_SIZE_MAX} characters")
     changed = current.with_consumer(name, index)
     if len(changed.consumers) > _CONSUMERS_MAX:
-        raise ChangeRefusedError("Error", f"the limit of {_CONSUMERS_MAX} consumers is reached; remove unused ones")
+        raise ChangeRefusedError(
+            "Error", f"the limit of {_CONSUMERS_MAX} consumers is reached; remove unused consumers"
+        )
     return changed
 
 
 def _peer_of(item: object) -> tuple[str, str]:
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
-        raise ChangeRefusedError("TypeError", "a peer must be an array of its id and its url, two strings")
+        raise ChangeRefusedError("TypeError", "a peer must be an array of two strings: id and url")
     peer_id, url = item
     if not peer_id:
         raise ChangeRefusedError("AssertionError", "peer id must be a non-empty string")
@@ -147,7 +152,7 @@ class ConfigUpdates:
         self._last_applied = last_applied
         self._zmq_raft_members = zmq_raft_members
         self._pending: ConfigChange | None = None
-        # The clients that wait for the pending change or an appended one, by request id.
+        # The clients waiting for a pending or appended change, by request id.
         self._waiting: dict[bytes, _Route] = {}
         #: The time at which `tick` must be called.
         self.deadline = math.inf
@@ -213,7 +218,7 @@ class ConfigUpdates:
 
     def _wait(self, route: _Route, now: float) -> None:
         """Reply immediately if the change is complete, otherwise register the client for `tick`."""
-        if (index := self._done_index(route[1])) is not None:
+        if (index := self._completed_index(route[1])) is not None:
             self._respond(route, constants.CONFIG_ACCEPTED, index)
             return
         if route[1] not in self._waiting:
@@ -240,23 +245,24 @@ class ConfigUpdates:
         self._pending = None
         return pending
 
-    def _done_index(self, request_id: bytes) -> int | None:
+    def _completed_index(self, request_id: bytes) -> int | None:
         """Return the index of the entry with this request id if the request is complete, otherwise None.
 
-        An update is complete when it is applied, a change when its final configuration is committed and applied.
+        An update is complete once it is applied. A membership change is complete once its final configuration is
+        committed and applied.
         """
         index = None if self._is_pending(request_id) else self._find_request(request_id)
         if index is None:
             return None
-        configurations, done_until = self._raft.configurations, self._last_applied()
-        if self._raft.is_changing or done_until < configurations.current_index:
-            done_until = min(done_until, configurations.change_index - 1)
-        return index if index <= done_until else None
+        configurations, completed_index = self._raft.configurations, self._last_applied()
+        if self._raft.is_changing or completed_index < configurations.current_index:
+            completed_index = min(completed_index, configurations.change_index - 1)
+        return index if index <= completed_index else None
 
     def tick(self, now: float) -> None:
-        """Acknowledge completed changes, and send periodic "accepted" replies for the others."""
+        """Acknowledge completed changes, and send periodic "accepted" replies for incomplete changes."""
         for request_id, route in list(self._waiting.items()):
-            if (index := self._done_index(request_id)) is not None:
+            if (index := self._completed_index(request_id)) is not None:
                 del self._waiting[request_id]
                 self._respond(route, constants.CONFIG_ACCEPTED, index)
             elif now >= self.deadline:

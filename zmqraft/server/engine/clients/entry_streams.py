@@ -26,9 +26,9 @@ from zmqraft.server.engine.clients.backpressure import UnreadReplies
 
 #: The header frames of a reply, and the entries that follow them.
 Reply = tuple[list[bytes], "EntryBatch | None"]
-#: Requests for further streams on one connection are ignored.
+#: Maximum number of streams per connection. Requests for further streams are ignored.
 STREAMS_PER_CONNECTION_MAX = 64
-#: Size multiplier for packed replies. The overhead of one reply equals that of hundreds of packed entries.
+#: Size multiplier for packed replies. One reply costs as much as hundreds of packed entries.
 _PACKED_FACTOR = 4
 #: Bytes of replies per loop iteration. Without a limit, a busy machine could delay heartbeats until followers time out.
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
@@ -43,16 +43,19 @@ Position = tuple[int, "int | None"]
 
 @dataclass(slots=True)
 class _Stream:
-    """The state of one stream. ``previous_index`` is the last index sent, and ``until`` the last index to send."""
+    """The state of one stream."""
 
+    #: The last index sent.
     previous_index: int
-    until: int
+    #: The last index to send.
+    end_index: int
     remaining: int | None
     expires_at: float
     #: Whether the client accepts packed entries.
-    packs: bool
-    #: The snapshot that is being sent, and the offset of its next chunk.
+    use_packing: bool
+    #: The snapshot that is being sent.
     snapshot: SnapshotBase | None = None
+    #: The offset of the next snapshot chunk.
     offset: int = 0
     #: The expected acknowledgments, oldest first.
     unacknowledged: deque[Position] = field(default_factory=deque)
@@ -77,7 +80,7 @@ class EntryStreams:
         self._streams: dict[Route, _Stream] = {}
         #: The number of streams of each connection, by socket identity.
         self._counts: Counter[bytes] = Counter()
-        # The streams paused by backpressure or the per-iteration limit, and when to resume them.
+        # The streams paused by backpressure or the per-iteration limit.
         self._paused: dict[Route, None] = {}
         self._resume_at = math.inf
 
@@ -93,7 +96,7 @@ class EntryStreams:
         last_applied: int,
         now: float,
         *,
-        packs: bool = False,
+        use_packing: bool = False,
     ) -> Iterator[Reply]:
         """Handle a RequestEntries message, which opens a stream, acknowledges a reply, or cancels (count 0)."""
         if count == 0:
@@ -108,7 +111,7 @@ class EntryStreams:
             if len(self._streams) >= self._streams_max or self._counts[route[0]] >= STREAMS_PER_CONNECTION_MAX:
                 self._dropped["too many streams"] += 1
                 return
-            stream = _Stream(previous_index, last_applied, count, now + self._ttl, packs)
+            stream = _Stream(previous_index, last_applied, count, now + self._ttl, use_packing)
             if previous_index < self._log.snapshot.index:
                 self._start_snapshot(stream, offset or 0)
             self._streams[route] = stream
@@ -172,7 +175,7 @@ class EntryStreams:
     def _start_snapshot(self, stream: _Stream, offset: int) -> None:
         stream.snapshot = self._log.snapshot
         # The snapshot may be newer than the request.
-        stream.until = max(stream.until, stream.snapshot.index)
+        stream.end_index = max(stream.end_index, stream.snapshot.index)
         stream.offset = min(offset, stream.snapshot.size)
 
     def _pump(self, route: Route, stream: _Stream, now: float) -> Iterator[Reply]:
@@ -197,7 +200,7 @@ class EntryStreams:
             frames, entries = self._next_entries(stream)
             if entries is not None:
                 self._unread.add_pending(route[0], entries.size)
-                if stream.packs:
+                if stream.use_packing:
                     frames, entries = frames + pack(entries), None
             yield [*route, *frames], entries
         if not stream.unacknowledged:
@@ -230,18 +233,18 @@ class EntryStreams:
         encode = Protocols.REQUEST_ENTRIES.encode_response
         first = stream.previous_index + 1
         count = REQUEST_ENTRIES_COUNT_MAX if stream.remaining is None else stream.remaining
-        last = min(stream.until, first + min(count, REQUEST_ENTRIES_COUNT_MAX) - 1)
+        last = min(stream.end_index, first + min(count, REQUEST_ENTRIES_COUNT_MAX) - 1)
         if last < first:
             stream.finished = True
-            return encode(ENTRIES_LAST, None, stream.until), None
-        size_max = _PACKED_FACTOR * self._size_max if stream.packs else self._size_max
+            return encode(ENTRIES_LAST, None, stream.end_index), None
+        size_max = _PACKED_FACTOR * self._size_max if stream.use_packing else self._size_max
         batch = self._log.read(first, last, size_max)
         stream.previous_index = batch.last_index
         if stream.remaining is not None:
             stream.remaining -= len(batch)
-        stream.pipelined = batch.size <= (size_max if stream.packs else self._entry_size_limit_pipeline)
-        stream.finished = batch.last_index >= stream.until or stream.remaining == 0
+        stream.pipelined = batch.size <= (size_max if stream.use_packing else self._entry_size_limit_pipeline)
+        stream.finished = batch.last_index >= stream.end_index or stream.remaining == 0
         if not stream.finished:
             stream.unacknowledged.append((batch.last_index, None))
         status = ENTRIES_LAST if stream.finished else ENTRIES_MORE
-        return encode(status, True if stream.packs else None, batch.last_index), batch
+        return encode(status, True if stream.use_packing else None, batch.last_index), batch

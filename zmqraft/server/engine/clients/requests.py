@@ -31,15 +31,17 @@ from zmqraft.storage.fs.token_file import iso_date
 
 logger = logging.getLogger(__name__)
 
-#: Seconds after which an unapplied update gets a single "accepted" reply. Without one, clients fail over after 500 ms.
+#: Delay in seconds before an unapplied update gets a single "accepted" reply. Without that reply, clients fail over
+#: after 500 ms.
 ACCEPT_AFTER = 0.2
 #: Limit on the bytes of uncommitted updates, in addition to `Limits.uncommitted_count_max`. It bounds the memory of a
 #: leader without a quorum.
 UNCOMMITTED_SIZE_MAX = 128 * 1024 * 1024
-#: Once half of the capacity for updates or reads is in use, each client may add only an eighth of the total.
+#: Ratio of the total capacity for updates or reads to one client's quota. Quotas apply once half of it is in use.
 _QUOTA_DIVISOR = 8
-#: Minimum seconds between warnings about rejected request ids, and about early eviction of ids.
+#: Minimum seconds between warnings about rejected request ids.
 _REJECTION_LOG_INTERVAL = 10.0
+#: Minimum seconds between warnings about early eviction of request ids.
 _EVICTION_LOG_INTERVAL = 600.0
 #: The number of recent log timestamps that contribute to the window for new request ids.
 _LOG_TIMES_MAX = 16
@@ -47,7 +49,7 @@ _LOG_TIMES_MAX = 16
 #: Limit on pending reads. Further reads are dropped, and their clients retry.
 _READS_MAX = 65536
 
-#: Above this many cached request ids, a joining peer receives only their latest timestamp.
+#: Maximum number of request ids sent to a joining peer. If more are cached, only their latest timestamp is sent.
 _SENT_IDS_MAX = 50_000
 
 #: The reasons for rejecting updates, as reported in the status.
@@ -65,8 +67,9 @@ _LEADER_TYPES = (
     constants.CONSUMER_UPDATE,
     constants.REQUEST_ENTRIES,
 )
-#: Limits on the number and bytes of held requests. Further requests are dropped, and their clients retry.
+#: Maximum number of held requests. Further requests are dropped, and their clients retry.
 _HELD_COUNT_MAX = 65536
+#: Maximum total size of held requests, in bytes.
 _HELD_SIZE_MAX = 64 * 1024 * 1024
 
 
@@ -110,20 +113,21 @@ class ClientRequests:
         # commit index is None if no entry of this term was committed yet.
         self._reads: deque[tuple[int, int | None, bytes, bytes]] = deque()
         self._read_quotas = ClientQuotas()
-        # The earliest times for the next warnings about a rejected id and about early eviction.
+        # Rate limiting: the earliest time for the next warning of each kind.
         self._log_rejection_at = self._log_eviction_at = -math.inf
         # Recent timestamps of request ids in the leader's log, at most one per iteration.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
-        # The latest plausible time as an offset from the monotonic clock, and the term in which it applies.
+        # The latest plausible time, as an offset from the monotonic clock. It is valid only in `_ceiling_term`.
         self._ceiling_offset, self._ceiling_term = 0.0, -1
         # Scheduled "accepted" replies, in ascending order: (time, first index, last index).
         self._accept: deque[tuple[float, int, int]] = deque()
-        #: The reason, sent to clients, why the leader currently rejects new updates; None if it accepts them.
+        #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
         self.refusal: str | None = None
-        #: The reason, sent to clients, why compaction is blocked; None if it is not.
+        #: A description for clients of what blocks compaction, or None.
         self.compaction_waits_for: str | None = None
-        #: Counters of rejected updates by reason, and of served linearizable reads.
+        #: The number of rejected updates, by reason.
         self.refused = Counter(dict.fromkeys(_REFUSALS, 0))
+        #: The number of linearizable reads served.
         self.read_count = 0
         #: Whether requests for the leader are held until the next leader is known; see `hold`.
         self.is_holding = False
@@ -187,7 +191,7 @@ class ClientRequests:
             self._add_update(identity, request_id, data, identity)
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a batch of updates like individual ones, but with a single reply. See `Protocols.UPDATES`."""
+        """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.UPDATES`."""
         table: bytes
         _, _, table, data, peer_id = Protocols.UPDATES.decode_request(frames)
         updates = unpack(0, table, data)
@@ -310,12 +314,13 @@ class ClientRequests:
         newest = index.newest_seconds
         if max(seconds, self._clock.latest) <= index.expired_until:
             reason = (
-                f"Ids up to {iso_date(index.expired_until)} may be forgotten, which is in the future. Correct the "
-                "clocks and restart the peers. If that does not help, see `zmqraft data recover --help`."
+                f"Ids up to {iso_date(index.expired_until)} may have been evicted, and that time is in the future. "
+                "Correct the clocks and restart the peers, or see `zmqraft data recover --help`."
             )
         elif seconds <= index.expired_until:
             reason = (
-                f"Ids up to {iso_date(index.expired_until)} may be forgotten, so the update might be applied twice."
+                f"Ids up to {iso_date(index.expired_until)} may have been evicted, so the update might be applied "
+                "twice."
             )
         elif newest is None:
             reason = "The client's clock or the local clock is wrong."
@@ -323,7 +328,7 @@ class ClientRequests:
             reason = f"The newest id in the log is from {iso_date(newest)}, so the client's clock is ahead."
         else:
             reason = (
-                f"The newest id in the log is from {iso_date(newest)}, so this one is too old, or the client's "
+                f"The newest id in the log is from {iso_date(newest)}, so this id is too old, or the client's "
                 "clock is behind."
             )
         logger.warning(
@@ -344,7 +349,7 @@ class ClientRequests:
         clock.
 
         Within a term, the upper bound advances no faster than real time. Otherwise each id could extend the window for
-        the next one.
+        the next id.
         """
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None:
@@ -363,7 +368,7 @@ class ClientRequests:
         latest = min(latest, now + self._ceiling_offset)
         return max(earliest - (ttl / 1000 - margin), index.expired_until), latest + margin
 
-    def _check_window(self, now: float) -> None:
+    def _warn_early_eviction(self, now: float) -> None:
         """Log a warning if request ids are evicted before their configured TTL."""
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
@@ -384,7 +389,7 @@ class ClientRequests:
         """Return the updates since the last call as one batch, or None. They keep the term in which they arrived."""
         batch = self.intake.take()
         if batch is not None:
-            self._check_window(now)
+            self._warn_early_eviction(now)
             self._accept.append((now + ACCEPT_AFTER, batch.first_index, batch.last_index))
         return batch
 
@@ -499,7 +504,7 @@ class ClientRequests:
             return
         route = (identity, message_id)
         for reply, entries in self._streams.request(
-            route, previous_index, count, offset, self.last_applied, now, packs=bool(accepts_packed)
+            route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)
         ):
             self.replies.append(reply, entries)
 

@@ -11,6 +11,9 @@ peers, and never treats a missing response as an empty log. There are three path
 - **Joining.** The configuration does not contain this peer. Like recovery, but a majority suffices to confirm the
   leader.
 
+An *incarnation* is the random id of a newly created data directory. The *founders* are the peers that bootstrapped the
+cluster. The *listed* peers are those in the ``peers`` setting.
+
 See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
 """
 
@@ -37,10 +40,11 @@ from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Pol
 
 logger = logging.getLogger(__name__)
 
-#: Seconds until a waiting peer first logs the reason, and between later messages.
+#: Delay before a peer first logs what it is waiting for, in seconds.
 _LOG_DELAY = 3.0
+#: Interval between later log messages, in seconds.
 _LOG_INTERVAL = 30.0
-#: Seconds for which an operator's override of the bootstrap check stays valid.
+#: Lifetime of an operator's override of the bootstrap check, in seconds.
 _OVERRIDE_TTL = 10.0
 
 
@@ -51,7 +55,7 @@ class Grant(NamedTuple):
     term: int
     #: The configuration to use if the log contains none.
     configuration: ClusterConfiguration
-    #: The incarnations of the founders, by peer id. Empty unless this peer is one of them.
+    #: The incarnations of the founders, by peer id. Empty unless this peer is a founder.
     founders: dict[str, str]
 
 
@@ -69,7 +73,7 @@ def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, 
 
 
 def _cluster_id(founders: dict[str, str]) -> str:
-    """Derive the id of a new cluster from the random incarnations. Founders usually compute the same one."""
+    """Derive the id of a new cluster from the random incarnations. Founders usually compute the same id."""
     return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
 
 
@@ -135,7 +139,7 @@ class Admission:
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
         self._choose_cluster()
-        grant = self._as_founder() or self._by_bootstrap(now) or self._by_copy()
+        grant = self._admit_as_founder() or self._admit_by_bootstrap(now) or self._admit_by_catch_up()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
             logger.warning("%s", self.status(now)["message"])
@@ -159,21 +163,21 @@ class Admission:
 
     # --- bootstrap ----------------------------------------------------------------------------------------------------
 
-    def _as_founder(self) -> Grant | None:
-        """Admit this peer if another one bootstrapped with this incarnation. The first election may need its vote."""
+    def _admit_as_founder(self) -> Grant | None:
+        """Admit this peer if another founder has recorded its incarnation. The first election may need its vote."""
         for report in self._poller.reports.values():
             founders = report.record.founders
             if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():
                 return Grant(report.term, self._listed, founders)
         return None
 
-    def _by_bootstrap(self, now: float) -> Grant | None:
+    def _admit_by_bootstrap(self, now: float) -> Grant | None:
         reports = self._poller.reports
         if self._state != "bootstrapping" or self._conflicting_peers():
             return None
         if now < self._override_until:
             reports = self._poller.recent(now)
-        elif self._others(self._listed, but=reports):
+        elif self._other_members(self._listed, exclude=reports):
             return None
         founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
         founders |= {peer_id: report.record.incarnation for peer_id, report in reports.items() if peer_id in founders}
@@ -194,9 +198,9 @@ class Admission:
         if self._state != "bootstrapping" or self._conflicting_peers():
             return str(self.status(now)["message"])
         if now < self._started_at + REPORT_TTL:
-            return f"{own_id} has only just started, and the other peers may still respond. Try again shortly"
+            return f"{own_id} is still discovering the other peers; try again shortly"
         if not is_quorum({own_id, *recent}, self._listed.voters):
-            missing = ", ".join(self._others(self._listed, but=recent))
+            missing = ", ".join(self._other_members(self._listed, exclude=recent))
             return (
                 f"no leader can be elected without {missing}. Start a majority of the peers, or shorten the peer list"
             )
@@ -204,15 +208,15 @@ class Admission:
         return None
 
     def _conflicting_peers(self) -> list[str]:
-        """Return the peers whose peer list differs from the local one."""
+        """Return the peers whose peer list differs from the local list."""
         own = _addresses(self._listed)
         return sorted(
-            peer_id for peer_id, each in self._poller.reports.items() if _addresses(each.configuration) != own
+            peer_id for peer_id, report in self._poller.reports.items() if _addresses(report.configuration) != own
         )
 
     # --- recovery and joining -----------------------------------------------------------------------------------------
 
-    def _by_copy(self) -> Grant | None:
+    def _admit_by_catch_up(self) -> Grant | None:
         raft = self._raft
         if (leader_id := self.leader_id) is not None:
             leader = self._poller.reports[leader_id]
@@ -229,14 +233,14 @@ class Admission:
     def _unconfirmed(self, leader: Report) -> list[str]:
         """Return the members that must still confirm that no term later than the leader's exists."""
         members = leader.configuration
-        confirmed = {peer_id: each for peer_id, each in self._poller.reports.items() if each.term <= leader.term}
+        confirmed = {peer_id: report for peer_id, report in self._poller.reports.items() if report.term <= leader.term}
         if self._raft.id in members:
-            return self._others(members, but=confirmed)
-        witnesses = {peer_id for peer_id, each in confirmed.items() if each.record.is_admitted}
-        return [] if is_quorum(witnesses, members.voters) else self._others(members, but=witnesses)
+            return self._other_members(members, exclude=confirmed)
+        witnesses = {peer_id for peer_id, report in confirmed.items() if report.record.is_admitted}
+        return [] if is_quorum(witnesses, members.voters) else self._other_members(members, exclude=witnesses)
 
-    def _others(self, members: ClusterConfiguration, *, but: Iterable[str]) -> list[str]:
-        return sorted(members.urls.keys() - {self._raft.id, *but})
+    def _other_members(self, members: ClusterConfiguration, *, exclude: Iterable[str]) -> list[str]:
+        return sorted(members.urls.keys() - {self._raft.id, *exclude})
 
     # --- status -------------------------------------------------------------------------------------------------------
 
@@ -246,7 +250,9 @@ class Admission:
         reports = [report for report in self._poller.reports.values() if report.last_index]
         if not reports:
             return self._raft.configuration if self._raft.log.last_index else None
-        return max(reports, key=lambda each: (each.record.is_admitted, each.term, each.last_index)).configuration
+        return max(
+            reports, key=lambda report: (report.record.is_admitted, report.term, report.last_index)
+        ).configuration
 
     @property
     def _state(self) -> str:
@@ -259,7 +265,7 @@ class Admission:
         """Describe what admission is waiting for; see docs/monitoring.md, "Status"."""
         state, recent = self._state, self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
-        unreachable = self._others(self._members or self._listed, but=recent)
+        unreachable = self._other_members(self._members or self._listed, exclude=recent)
         if state == "bootstrapping" and (awaited := self._conflicting_peers()):
             reason = f"the peer list differs on {', '.join(awaited)}, and a bootstrap requires identical lists"
         elif state == "bootstrapping":

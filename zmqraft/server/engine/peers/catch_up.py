@@ -32,12 +32,13 @@ from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapsho
 
 logger = logging.getLogger(__name__)
 
-#: Seconds until the next request: after no response, after a response from a non-leader, and after catching up. The
-#: first two cases also switch to another peer.
+#: Response timeout before the learner tries another peer, in seconds.
 _TIMEOUT = 1.0
+#: Delay before trying another peer after a response from a non-leader, in seconds.
 _SEARCH_DELAY = 0.05
+#: Delay before polling for new entries after catching up, in seconds.
 _POLL_DELAY = 0.5
-#: Seconds that a response may take on a slow link, unless another leader is found first.
+#: Response timeout on a slow link, in seconds. It ends early if another leader is found.
 _TRANSFER_TIMEOUT = 120.0
 #: Seconds between progress messages in the log.
 _LOG_INTERVAL = 5.0
@@ -49,7 +50,7 @@ _REQUESTS_TAG = 0xF3
 _PROBE_TAG = 0xF4
 _ID_SIZE = 4
 DIVERGED = (
-    "it has committed entries that the leader lacks, as can happen after zmqraft data recover. If this persists, "
+    "this peer has committed entries that the leader lacks (possibly after zmqraft data recover). If this persists, "
     "stop it, delete its data directory, and restart it"
 )
 
@@ -108,14 +109,14 @@ class CatchUp:
         self._outbox: list[list[bytes]] = []
         self._request_at = -math.inf
         self._log_at = -math.inf
-        # The deadline for an overdue response, and the number of responses so far.
+        # The deadline for an overdue response.
         self._transfer_until = -math.inf
-        self._responses = 0
-        # Start times of the current pass over the new entries, and of the last complete pass.
-        self._began_at = self._caught_up_at = -math.inf
+        self._response_count = 0
+        # A pass fetches all new entries. `_caught_up_at` is the start time of the last complete pass.
+        self._pass_started_at = self._caught_up_at = -math.inf
         #: Bytes received so far.
         self.copied_size = 0
-        #: The terms of the last leader whose log matched the local one, and of the last whose log diverged.
+        #: The latest leader terms in which the local log matched the leader's log, and in which it diverged.
         self.matched_term = self.diverged_term = -1
         # The term and last index of the source peer.
         self._source_term = self._source_index = 0
@@ -125,9 +126,9 @@ class CatchUp:
         self._configuration: list[Any] = []
         self._target_index: int | None = None
         self._snapshot_progress: tuple[int, int] | None = None
-        # Whether to fetch the request ids covered by the snapshot, which RequestEntries omits. Then the response: the
-        # snapshot index and the result of `requests_up_to` for it.
+        # Whether to fetch the request ids covered by the snapshot, which RequestEntries omits.
         self._needs_request_ids = False
+        # The fetched snapshot index, followed by the result of `requests_up_to` for that index.
         self._requests: tuple[int, int, bytes] | None = None
 
     def is_needed(self, now: float) -> bool:
@@ -151,7 +152,7 @@ class CatchUp:
         return CatchUpProgress(self._raft.commit_index, self._target_index, self._snapshot_progress)
 
     def is_caught_up(self, now: float) -> bool:
-        """Return whether this is a learner that recently had all entries applied by the leader."""
+        """Return whether this is a learner that recently reached the leader's applied index."""
         return self._raft.role is Role.LEARNER and now < self._caught_up_at + 3 * _TIMEOUT
 
     def link_lost(self, peer_id: str, now: float) -> None:
@@ -174,12 +175,12 @@ class CatchUp:
                 probe = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
                 return [(peer_id, [self._probe_id, *probe]) for peer_id in peer_ids]
             self._begin(peer_ids)
-            self._began_at, self._transfer_until = now, -math.inf
+            self._pass_started_at, self._transfer_until = now, -math.inf
             messages = self._metadata_requests()
         return [(self._source_id, frames) for frames in messages]
 
-    def _schedule_restart(self, leader_hint: str | None, at: float) -> None:
-        self._leader_hint, self._request_at, self._transfer_until = leader_hint, at, -math.inf
+    def _schedule_restart(self, leader_hint: str | None, restart_at: float) -> None:
+        self._leader_hint, self._request_at, self._transfer_until = leader_hint, restart_at, -math.inf
 
     def _begin(self, peer_ids: Sequence[str]) -> None:
         """Restart after the last committed entry. The source is the hinted leader, or else the next peer."""
@@ -220,7 +221,7 @@ class CatchUp:
     @property
     def _probe_id(self) -> bytes:
         """A message id that changes with each response, so a probe counts only if no response arrived before it."""
-        return bytes((self._counter, self._responses % 256, 0, _PROBE_TAG))
+        return bytes((self._counter, self._response_count % 256, 0, _PROBE_TAG))
 
     def receive(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
         """Handle a response.
@@ -235,7 +236,7 @@ class CatchUp:
             return
         if peer_id != self._source_id or frames[0][:1] != self._message_id[:1]:
             return
-        self._responses += 1
+        self._response_count += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
         if frames[0][-1] == _LOG_INFO_TAG:
             info = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
@@ -293,7 +294,7 @@ class CatchUp:
         elif received.finished:
             # Caught up with the leader's applied index. Poll the same peer again later.
             self._schedule_restart(peer_id, now + _POLL_DELAY)
-            self._caught_up_at = self._began_at
+            self._caught_up_at = self._pass_started_at
         elif received.acknowledgement is not None:
             self._outbox.append(self._request(received.acknowledgement))
         self._log_progress(now)

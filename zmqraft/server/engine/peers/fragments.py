@@ -23,7 +23,7 @@ class OutgoingFragments:
 
     def __init__(self, message_id: bytes, frames: Sequence[bytes]) -> None:
         self.message_id = message_id
-        self._data = b"".join(part for each in frames for part in (len(each).to_bytes(_LENGTH_SIZE, "little"), each))
+        self._data = b"".join(part for frame in frames for part in (len(frame).to_bytes(_LENGTH_SIZE, "little"), frame))
         self.size = len(self._data)
         self._next: int | None = None
         # Start offset, end offset and send time of each fragment in flight.
@@ -63,7 +63,7 @@ class IncomingFragments:
         """
         if not offset + len(data) <= size <= self._size_max:
             raise RemoteProtocolError(
-                f"a fragment ends at {offset + len(data)} of {size} bytes, and the limit is {self._size_max}"
+                f"invalid fragment: end offset {offset + len(data)}, request size {size}, limit {self._size_max}"
             )
         if offset == 0:
             self._key, self._data = (key, size), bytearray()

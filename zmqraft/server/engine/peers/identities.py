@@ -25,7 +25,7 @@ _SIZE_MAX = 28
 _NAMES_SIZE_MAX = 1000
 #: Capacity of the LRU cache of peers.
 _PEERS_MAX = 64
-#: Seconds for which a rejection is reported. A persistent problem causes another one before then.
+#: Lifetime of a recorded rejection, in seconds. A persistent problem renews it before it expires.
 _REJECTION_TTL = 2.0
 
 
@@ -64,7 +64,7 @@ class _Peer:
     is_zmqraft: bool | None = None
     run_id: bytes = b""
     previous_run_id: bytes = b""
-    #: Whether the run id has changed and no response has confirmed the new one yet.
+    #: Whether the run id has changed and no response has confirmed the new id yet.
     is_new_run: bool = False
     #: Whether two processes were detected under this id.
     is_duplicate: bool = False
@@ -86,7 +86,8 @@ class Identities:
         self.peer_id = peer_id
         #: Empty while unknown, and in a cluster founded by zmq-raft.
         self.cluster_id = cluster_id or ""
-        #: The id becomes binding with the first commit that this peer sees. Until then, founders may disagree on it.
+        #: Whether the id is *binding*: permanent, and enforced on requests. It becomes binding with the first commit
+        #: that this peer sees. Until then, founders may disagree on it.
         self.is_bound = cluster_id is not None
         self.run_id = run_id
         self._digest = _digest(peer_id)
@@ -98,7 +99,7 @@ class Identities:
         return self.cluster_id if self.is_bound else ""
 
     def adopt(self, cluster_id: str) -> None:
-        """Adopt the cluster id that comes with a leader's log, unless the current one is binding."""
+        """Adopt the cluster id that comes with a leader's log, unless the current id is binding."""
         if not self.is_bound:
             self.cluster_id = cluster_id
 
@@ -113,18 +114,18 @@ class Identities:
     def record_rejection(self, peer_id: str, rejection: Rejection, responder_id: str, now: float) -> None:
         """Record that ``responder_id`` rejected a request meant for ``peer_id``. Repeats are not logged."""
         peer = self._peer(peer_id)
-        is_new = peer.rejection != (rejection, responder_id)
+        is_first_report = peer.rejection != (rejection, responder_id)
         peer.rejection, peer.rejected_at = (rejection, responder_id), now
-        if is_new and rejection is Rejection.WRONG_PEER:
+        if is_first_report and rejection is Rejection.WRONG_PEER:
             logger.warning(
-                "%s: the address of peer %r leads to peer %r. If this persists, check DNS and the peer list",
+                "%s: the address of peer %r points to peer %r. If this persists, check DNS and the peer list",
                 self.peer_id,
                 peer_id,
                 responder_id,
             )
-        elif is_new and rejection is Rejection.WRONG_CLUSTER:
+        elif is_first_report and rejection is Rejection.WRONG_CLUSTER:
             logger.warning(
-                "%s: the address of peer %r leads to another cluster. Check the address, and both data directories",
+                "%s: the address of peer %r points to another cluster. Check the address, and both data directories",
                 self.peer_id,
                 peer_id,
             )
@@ -156,13 +157,13 @@ class Identities:
     def _observe_run(self, peer_id: str, peer: _Peer, run_id: bytes, *, is_response: bool) -> None:
         """Detect two processes that run under the same peer id.
 
-        A restart never reuses a run id. So if an old run id appears after a newer one, both processes are running.
+        A restart never reuses a run id. So if an old run id reappears after a newer run id, both processes are running.
         """
         if run_id == peer.previous_run_id and not peer.is_duplicate:
             peer.is_duplicate = True
             logger.error(
-                "%s: two processes are running as peer %r: one of them uses a copy of its data directory. "
-                "Stop that one immediately: together they can vote twice, and acknowledged updates can be lost",
+                "%s: two processes are running as peer %r, which can lose acknowledged updates. "
+                "Immediately stop the process that uses a copy of the data directory",
                 self.peer_id,
                 peer_id,
             )

@@ -93,7 +93,7 @@ class InboundRpcs:
         self._install = install
         # The key and reply of the last request that changes the log. A retransmission gets the cached reply.
         self._last: tuple[tuple[bytes, ...], list[bytes]] = ((), [])
-        #: For `take_append`, which cannot import it.
+        #: The `unpack` function, exposed for the compiled `take_append`, which cannot import it.
         self.unpack = unpack
         self._limits = limits
         self._fragments = IncomingFragments(message_size_max)
@@ -144,7 +144,7 @@ class InboundRpcs:
                 return None
             return Protocols.PING.encode_response(self._raft.current_term, token)
         if len(message_id) > MESSAGE_ID_SIZE_MAX:
-            raise RemoteProtocolError(f"the message id of a peer must have 1 to 3 bytes, not {len(message_id)}")
+            raise RemoteProtocolError(f"a peer message id must have 1 to 3 bytes, not {len(message_id)}")
         if frames[0] == constants.REQUEST_VOTE:
             return self._request_vote(identity, frames, now)
         if frames[0] == constants.PACKED_APPEND:
@@ -184,7 +184,7 @@ class InboundRpcs:
         is_pre_vote, run_id, reason = extension
         self._identities.observe(candidate_id, run_id, is_response=False)
         self._check_sender(identity, candidate_id)
-        self._check_term(candidate_id, term, now, leads=False)
+        self._check_term(candidate_id, term, now, from_leader=False)
         request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _sanitize(reason or ""))
         reply = self._raft.step_request_vote(request, now)
         if reply is None:
@@ -268,9 +268,9 @@ class InboundRpcs:
 
     def _check_leader(self, identity: bytes, peer_id: str, term: int, now: float) -> None:
         self._check_sender(identity, peer_id)
-        self._check_term(peer_id, term, now, leads=True)
+        self._check_term(peer_id, term, now, from_leader=True)
 
-    def _check_term(self, peer_id: str, term: int, now: float, *, leads: bool) -> None:
+    def _check_term(self, peer_id: str, term: int, now: float, *, from_leader: bool) -> None:
         """Reject a request whose term is far ahead, but advance the local term by one bounded step.
 
         This peer still converges on the cluster's term, because pre-vote responses carry it. See docs/protocol.md,
@@ -278,7 +278,7 @@ class InboundRpcs:
         """
         term_max = self._raft.current_term + constants.TERM_STEP_MAX
         if term > term_max:
-            self._raft.step_higher_term(peer_id, term_max, now, leads=leads)
+            self._raft.step_higher_term(peer_id, term_max, now, from_leader=from_leader)
             raise RemoteProtocolError(
                 f"term {term} is too far above the current term {term_max - constants.TERM_STEP_MAX}"
             )
@@ -292,4 +292,4 @@ class InboundRpcs:
             )
         terms = [prev_term, *(entry_term for _, entry_term in entries.term_runs()), term]
         if terms != sorted(terms):
-            raise RemoteProtocolError(f"the terms of the entries decrease: {terms[:20]}")
+            raise RemoteProtocolError(f"entry terms decrease: {terms[:20]}")

@@ -42,12 +42,12 @@ _FRAGMENT_ID = b"\xff\xff\xff\xfc"
 _NOTICE_ID = b"\0"
 #: Seconds between configuration requests.
 _CONFIG_INTERVAL = 1.0
-#: Seconds for which a leaderless peer trusts a member list from another peer, until its own log catches up.
+#: Lifetime of a member list that a leaderless peer received from another peer, in seconds; see `reported_members`.
 _REPORTED_MEMBERS_TTL = 60.0
-#: Seconds for which a snapshot transfer waits for the Capabilities response.
+#: Maximum wait for the Capabilities response before a snapshot transfer starts, in seconds.
 _CAPABILITIES_TIMEOUT = 0.15
-#: Seconds of overdue responses after which a connection is reset. The kernel detects most dead connections, but not
-#: those behind a proxy.
+#: Seconds that responses may be overdue before the connection is reset. The kernel detects most dead connections, but
+#: not connections through a proxy.
 _SILENCE_TIMEOUT = 2.5
 #: Minimum seconds between resets of a connection that reaches the wrong peer.
 _RECONNECT_INTERVAL = 0.5
@@ -55,7 +55,7 @@ _RECONNECT_INTERVAL = 0.5
 _BANDWIDTH_MIN = 1_000_000
 #: Maximum bytes of local updates that a follower forwards per message. A single update may exceed it.
 _FORWARD_SIZE_MAX = 256 * 1024
-#: Retries after which a snapshot transfer restarts, because another process may be serving the peer's URL by now.
+#: Maximum retries before a snapshot transfer restarts, because another process may be serving the peer's URL by now.
 _CHUNK_RETRIES_MAX = 20
 
 
@@ -65,8 +65,8 @@ class LinkAction(NamedTuple):
     Attributes:
         peer_id: The receiver.
         message: The message. None means reconnect, which discards everything queued for the peer.
-        keep: Whether to queue the message if the socket is busy. Retries and messages that a later one supersedes are
-            dropped instead.
+        keep: Whether to queue the message if the socket is busy. False for retries, and for messages that a later
+            message supersedes.
     """
 
     peer_id: str
@@ -99,8 +99,9 @@ class OutboundRpcs:
         self.peers: dict[str, RemotePeer] = {}
         # Message ids continue across terms and memberships, as connections do. A late response must match no new id.
         self._message_ids: dict[str, Iterator[int]] = {}
-        # The peers to reconnect to in the next iteration, and those that were sent a message in this one.
+        # The peers to reconnect to in the next iteration.
         self._resets: list[str] = []
+        # The peers that were sent a message in the current iteration.
         self._sent_to: set[str] = set()
         self._reconnect_at: dict[str, float] = {}
         #: Whether to request the capabilities of all unidentified peers, even when this peer is not the leader.
@@ -112,7 +113,7 @@ class OutboundRpcs:
         #: Whether a request has timed out since the last call of `next_query_at`, which may make a query due.
         self.has_retried = False
         self._query_config_at = -math.inf
-        # The members reported by another peer, and when that report expires.
+        # The members reported by another peer, valid until `_reported_until`.
         self._reported_members: Sequence[tuple[str, str]] = ()
         self._reported_until = -math.inf
         self._vote_timeout = settings.rpc_timeout / 1000
@@ -153,7 +154,7 @@ class OutboundRpcs:
     # --- new peers, roles and terms ---------------------------------------------------------------------------------
 
     def set_peers(self, peer_ids: Collection[str]) -> None:
-        """Set the ids of the other peers, and reset the state of those that the core has added again."""
+        """Set the ids of the other peers, and reset the state of peers that the core has added again."""
         for peer_id in [peer_id for peer_id in self.peers if peer_id not in peer_ids]:
             del self.peers[peer_id]
         for peer_id in peer_ids:
@@ -216,7 +217,7 @@ class OutboundRpcs:
         """Handle a reply from a peer, or drop it if it matches no outstanding request.
 
         Returns:
-            Whether the engine needs an iteration. A heartbeat reply that changes nothing needs none.
+            Whether the engine needs an iteration. False for a heartbeat reply that changes nothing.
         """
         peer = self.peers.get(peer_id)
         message_id, values = frames[0] if frames else b"", frames[1:]
@@ -386,13 +387,13 @@ class OutboundRpcs:
             if is_late and self._is_dead(peer, now):
                 actions.append(LinkAction(peer.id, None))
                 self.link_lost(peer.id, now)
-            starts, action = peer.is_lost or not peer.outstanding, None
+            is_first_request, action = peer.is_lost or not peer.outstanding, None
             if is_late:
-                action = self._overdue(peer, now, unwritten)
+                action = self._handle_overdue(peer, now, unwritten)
             elif peer.has_capacity and not (entries_only and self._has_all_entries(peer)):
                 action = self._message_to(peer, now, unwritten)
             if action is not None:
-                if starts and self._is_query_due(peer, now):
+                if is_first_request and self._is_query_due(peer, now):
                     # Query first, because a peer that is catching up always has a request outstanding.
                     actions.append(self._query_capabilities(peer, now, keep=True))
                 actions.append(action)
@@ -449,7 +450,7 @@ class OutboundRpcs:
         actions.append(LinkAction(peer_id, ([_NOTICE_ID, *frames], None), keep=True))
         self._sent_to.add(peer_id)
 
-    def _overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
+    def _handle_overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         """Return a ping or a retry for a peer that has not responded in time."""
         raft, is_lost = self._raft, peer.is_lost
         self.has_retried = True

@@ -20,7 +20,7 @@ from zmqraft.server.engine.peers.outbound import LinkAction
 #: The interval between rounds backs off from the minimum to the maximum, in seconds.
 _INTERVAL_MIN = 0.05
 _INTERVAL_MAX = 0.5
-#: Seconds for which a report counts as recent.
+#: Maximum age of a recent report, in seconds.
 REPORT_TTL = 2.0
 #: A message id is the round number followed by one of these tags.
 _ROUND_SIZE = 3
@@ -33,7 +33,7 @@ _CLUSTER_ID = re.compile(r"([0-9a-f]{16})?")
 class AdmissionRecord:
     """A peer's persistent admission state, also sent in poll responses. The defaults apply to zmq-raft's data."""
 
-    #: Random for each empty data directory.
+    #: A random id, generated when the peer starts with an empty data directory.
     incarnation: str = ""
     is_admitted: bool = True
     #: The incarnations of the peers that were empty when the cluster was bootstrapped, by id.
@@ -76,7 +76,7 @@ class AdmissionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The response of a peer to a poll."""
+    """A peer's response to a poll."""
 
     round: int
     received_at: float
@@ -87,8 +87,9 @@ class Report:
     record: AdmissionRecord
     #: Whether the cluster id in the record is binding.
     is_bound: bool
-    #: For a learner: the bytes of log that it has copied, and whether it has caught up with the leader.
+    #: The bytes of log that a learner has downloaded.
     copied_size: int
+    #: Whether a learner has caught up with the leader.
     is_caught_up: bool
 
 
@@ -101,7 +102,7 @@ class Poller:
         self.reports: dict[str, Report] = {}
         #: The number of the latest round.
         self.round = 0
-        #: When the next round is due.
+        #: The time of the next round.
         self.deadline = math.inf
         self._interval = _INTERVAL_MIN
         self._polled: set[str] = set()

@@ -20,13 +20,14 @@ from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 #: The header frames of a message, and the entries that follow them.
 Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
 
-#: Maximum outstanding requests to a zmqraft peer. It receives the second while it syncs the first.
+#: Maximum outstanding requests to a zmqraft peer. The peer receives the second request while syncing the first.
 _WINDOW = 2
-#: Target transfer time of a message, in seconds. Messages grow below half of it, and shrink above it.
+#: Target transfer time of a message, in seconds. The message size grows if a transfer takes less than half of this
+#: time, and shrinks if it takes longer than this time.
 _TRANSFER_TIME = 0.07
-#: A slow response to an unfragmented request may be disk latency, so it never shrinks messages below this size.
+#: Minimum message size after a slow response to an unfragmented request, in bytes. The delay may be disk latency.
 _BATCH_SIZE_MIN = 64 * 1024
-#: Seconds without a large message after which the bandwidth estimate is reset, as in TCP slow start.
+#: Lifetime of the bandwidth estimate after the last large message, in seconds. It then resets, as in TCP slow start.
 _BANDWIDTH_TTL = 10.0
 #: Maximum backoff between retries of a large request to a zmq-raft peer, in seconds.
 _BACKOFF_MAX = 5.0
@@ -63,7 +64,7 @@ class RemotePeer:
         self.id = peer_id
         self.progress = progress
         self._message_ids = message_ids
-        #: When responses became overdue; infinity if any message has arrived since.
+        #: The time at which responses became overdue; infinity if any message has arrived since.
         self.silent_since: float = math.inf if previous is None else previous.silent_since
         #: Unacknowledged requests, oldest first: (message, timeout, payload bytes, send time).
         self.outstanding: deque[tuple[Message, float, int, float]] = deque()
@@ -71,37 +72,38 @@ class RemotePeer:
         self.fragments: OutgoingFragments | None = None
         #: Incremented for each request or fragment sent. Pings echo it; see `receive_ping_reply`.
         self.token: int = 0 if previous is None else previous.token + 1
-        #: Whether the outstanding requests are known to be lost, and whether the peer rejected them as not admitted.
+        #: `is_lost`: the outstanding requests are known to be lost.
+        #: `is_recovering`: the peer rejected the outstanding requests, because it is not admitted.
         self.is_lost = self.is_recovering = False
         self._size_min = size_min
-        # The round-trip time of an empty message, and the times of the last reply and the last reply to a large
-        # message.
+        # The round-trip time of an empty message.
         self._latency = 0.0
-        self._replied_at = self._loaded_at = -math.inf
-        #: When the oldest outstanding request times out; infinity if there is none.
+        # The times of the last reply to any message and to a large message.
+        self._replied_at = self._large_reply_at = -math.inf
+        #: The deadline for the oldest outstanding request, or infinity.
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
         self.snapshot: OutgoingSnapshot | None = None
-        #: When a pending snapshot stops waiting for the Capabilities response; infinity if none is pending.
+        #: The deadline for the Capabilities response that a pending snapshot transfer is waiting for, or infinity.
         self.snapshot_at = math.inf
         #: A recent round-trip time, including the peer's sync. None before the first reply.
         self.round_trip: float | None = None
-        #: When to take the next sample.
+        #: The time of the next `round_trip` sample.
         self.measure_at = -math.inf
         self.reset_capabilities()
 
     def reset_capabilities(self) -> None:
         """Reset the capabilities, because the next process under this id may be a different implementation."""
-        #: The most bytes of entries that the peer accepts per message. None unless it is known to run zmqraft.
+        #: The peer's limit on entry bytes per message. None unless it is known to run zmqraft.
         self.append_size_max: int | None = None
         #: The current message size in bytes; see `_adapt`.
         self.append_size = self._size_min
-        #: When the next Capabilities request may be sent.
+        #: The earliest time for the next Capabilities request.
         self.query_at = -math.inf
         self._query_delay = _QUERY_DELAY
 
     def reset_query_backoff(self, now: float) -> None:
-        """Reset the backoff of Capabilities requests. A peer that responds to nothing may simply be down."""
+        """Reset the backoff of Capabilities requests. An unresponsive peer may simply be down."""
         self.query_at, self._query_delay = min(self.query_at, now + _QUERY_DELAY), _QUERY_DELAY
 
     def query_sent(self, now: float) -> None:
@@ -126,7 +128,7 @@ class RemotePeer:
 
     def fits(self, size: int, now: float) -> bool:
         """Return whether the link is estimated to carry ``size`` bytes within a heartbeat interval."""
-        if now > self._loaded_at + _BANDWIDTH_TTL:
+        if now > self._large_reply_at + _BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
 
@@ -193,7 +195,7 @@ class RemotePeer:
             elif seconds > _TRANSFER_TIME and self.append_size > size_min:
                 self.append_size //= 2
         if size >= self._size_min or 2 * size > self.append_size:
-            self._loaded_at = now
+            self._large_reply_at = now
         self._replied_at = now
 
     def acknowledged_by(self, message_id: bytes) -> int:
@@ -204,7 +206,7 @@ class RemotePeer:
         return 0
 
     def close_requests(self, count: int, now: float) -> None:
-        """Remove the ``count`` oldest requests as acknowledged, and start the timeout of the next one."""
+        """Remove the ``count`` oldest requests as acknowledged, and start the next request's timeout."""
         outstanding = self.outstanding
         _, _, size, sent_at = outstanding[0]
         if now >= self.measure_at:

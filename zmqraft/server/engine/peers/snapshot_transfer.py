@@ -22,7 +22,7 @@ from zmqraft.errors import InvariantError, RemoteProtocolError
 from zmqraft.protocol import Protocols
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 
-#: Limit on a snapshot context, which is buffered in memory. At 20 bytes per request id, it holds 50 million.
+#: Limit on a snapshot context, which is buffered in memory. This allows for 50 million request ids of 20 bytes each.
 _CONTEXT_SIZE_MAX = 1 << 30
 
 
@@ -59,11 +59,13 @@ class OutgoingSnapshot:
         expired_until = max(context.requests_expired_until, requests_expired_until)
         self._context = encode_context(replace(context, requests_expired_until=expired_until)) if is_extended else b""
         self._size = len(self._context) + snapshot.size
-        # Offsets: the end of the acknowledged data, the start of the next chunk, the highest offset ever sent, and the
-        # end of each outstanding chunk.
+        # The end offset of the acknowledged data.
         self._acknowledged = 0
+        # The start offset of the next chunk.
         self._next = 0
+        # The highest offset ever sent.
         self._sent = 0
+        # The end offset of each outstanding chunk.
         self._ends: deque[int] = deque()
         # Whether the follower holds data from another transfer, which it must discard.
         self._needs_reset = False
