@@ -12,6 +12,7 @@ from support.logs import batch_of, fill, make_entry, open_log, read_all, request
 from zmqraft.api import SnapshotBase, SnapshotContext
 from zmqraft.errors import RemoteProtocolError, StorageError, StorageFailedError
 from zmqraft.storage import FileLog, SnapshotFile, SnapshotWriter
+from zmqraft.storage.fs.token_file import REMEDY
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 from zmqraft.testing.simulator.disk import SimulatedDisk
 
@@ -187,4 +188,4 @@ def test_malformed_context() -> None:
         except RemoteProtocolError as error:
             errors.append(str(error))
     assert len(errors) > 50
-    assert not [error for error in errors if "restore the data directory" in error]
+    assert not [error for error in errors if REMEDY in error]
