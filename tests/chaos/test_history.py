@@ -61,7 +61,7 @@ def test_internal_entries_occur_once() -> None:
     [
         ([put(1, "a", 1, 2, 1), put(2, "b", 3, 4, 2), get("a", 5, 6)], log_of(1, 2), "not linearizable"),
         ([put(1, "a", 1, 2, 1), put(2, "b", 3), get("b", 5, 6)], log_of(1), "not linearizable"),
-        ([put(1, "a", 1, 2, 1)], log_of(), "is at None in the log"),
+        ([put(1, "a", 1, 2, 1)], log_of(), "is logged at None"),
         ([put(1, "a", 1)], log_of(1, 1), "twice"),
         ([put(1, "a", 1, 2, 2), put(2, "b", 3, 4, 1)], log_of(2, 1), "called later"),
         (

@@ -105,11 +105,11 @@ def test_replaces_half_open_connections_without_keepalive() -> None:
     """Behind a proxy, TCP keepalive cannot detect a half-open connection."""
     cluster = Cluster()
     leader, follower, _ = cluster.settle()
-    cluster.network.forget(follower.id, None)
+    cluster.network.make_half_open(follower.id, None)
     cluster.write()
     cluster.run_until(lambda: follower.log.last_index == leader.log.last_index, 3.0)
     for peer_id in cluster.ids:
-        cluster.network.forget(peer_id, None)
+        cluster.network.make_half_open(peer_id, None)
     cluster.kill(leader.id)
     cluster.run_until(cluster.leader, 3.5)
 

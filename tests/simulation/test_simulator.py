@@ -322,15 +322,15 @@ def test_response_must_go_to_latest_request() -> None:
     accepted = Protocols.REQUEST_UPDATE.encode_response(True)
     done = Protocols.REQUEST_UPDATE.encode_response(True, 7)
     for identity in (b"first", b"last"):
-        responses.arrived(peer, [identity, request_id, constants.REQUEST_UPDATE], request_id)
-        responses.replied(peer, identity, request_id, accepted)
-    responses.applied(peer, [request_id])
-    responses.replied(peer, b"first", request_id, done)
+        responses.on_request(peer, [identity, request_id, constants.REQUEST_UPDATE], request_id)
+        responses.on_reply(peer, identity, request_id, accepted)
+    responses.on_apply(peer, [request_id])
+    responses.on_reply(peer, b"first", request_id, done)
     with pytest.raises(Violation, match="missing response"):
-        responses.iteration_finished(peer)
-    responses.applied(peer, [request_id])
-    responses.replied(peer, b"last", request_id, done)
-    responses.iteration_finished(peer)
+        responses.after_iteration(peer)
+    responses.on_apply(peer, [request_id])
+    responses.on_reply(peer, b"last", request_id, done)
+    responses.after_iteration(peer)
 
 
 def test_detects_mixed_snapshot() -> None:

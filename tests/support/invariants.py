@@ -28,7 +28,7 @@ class Invariants(Agreement):
                 continue
             incarnation, count = self._checked.get(peer.id, (0, 0))
             if incarnation != peer.incarnation:
-                self.restarted(peer.id)
+                self.on_restart(peer.id)
                 count = 0
             self.check_state(peer.id, peer.engine)
             new = peer.applied[count:]

@@ -98,7 +98,7 @@ class ScriptedCluster(VirtualCluster):
                     if self.extended and peer.role == "leader":
                         for other in peer.running._outbound.peers.values():
                             other.append_size_max = constants.PACKED_APPEND_SIZE_MAX
-                    self.around_iteration(peer, lambda peer=peer: peer.guard(peer.run_iteration))  # type: ignore[misc]
+                    self.around_iteration(peer, lambda peer=peer: peer.run_step(peer.run_iteration))  # type: ignore[misc]
 
     def elapse(self, peer: Peer, until: float) -> None:
         """Move the clock of a peer forward to a time."""

@@ -96,7 +96,7 @@ class ClusterWithClient(SimulatedCluster):
         assert at > self.now, "the client would busy-loop"
         if at < self._iterate_at:
             self._iterate_at = at
-            self.at(at, lambda: self._due(at))
+            self.call_at(at, lambda: self._due(at))
 
     def _due(self, at: float) -> None:
         if at == self._iterate_at:
@@ -125,14 +125,14 @@ class ClusterWithClient(SimulatedCluster):
 
     # --- the publisher ------------------------------------------------------------------------------------------------
 
-    def applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
-        super().applied(peer, batch)
+    def on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        super().on_apply(peer, batch)
         self._publish(peer, batch)
 
     def _heartbeat(self) -> None:
         for peer in self.alive:
             self._publish(peer, EntryBatch.empty(peer.running.last_applied + 1))
-        self.at(self.now + 0.5, self._heartbeat)
+        self.call_at(self.now + 0.5, self._heartbeat)
 
     def _publish(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         subscription = self.subscription
@@ -147,14 +147,14 @@ class ClusterWithClient(SimulatedCluster):
                 self._iterate()
 
         if self._loss_random.random() >= self.network.loss:
-            self.at(self.now + self.network.delay_max, arrive)
+            self.call_at(self.now + self.network.delay_max, arrive)
 
-    def _request_arrives(self, target: str, frames: list[bytes]) -> None:
+    def _on_request(self, target: str, frames: list[bytes]) -> None:
         if frames[2] == REQUEST_BROADCAST_URL and self.peers[target].engine is not None:
             url = Protocols.REQUEST_BROADCAST_URL.encode_response(_published_at(target))
             self.network.reply(frames[0], [frames[1], *url])
         else:
-            super()._request_arrives(target, frames)
+            super()._on_request(target, frames)
 
 
 def _published_at(peer_id: str) -> str:

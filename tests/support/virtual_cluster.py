@@ -119,7 +119,7 @@ class Peer(SimulatedPeer):
         return self.cluster.wall + self.clock_step
 
     def sync(self, sync: BackgroundSync) -> None:
-        self.later(self.cluster.sync_duration or 0.0, lambda: self.finish_sync(sync))
+        self.call_later(self.cluster.sync_duration or 0.0, lambda: self.finish_sync(sync))
 
     @property
     def term(self) -> int:
@@ -234,12 +234,12 @@ class VirtualCluster(ClusterBase[Peer]):
             peer.log, peer.persistence = peer.log.crash(), peer.persistence.crash()
             del peer.applied[:]
             for other in self.peers.values():
-                self.link_closed(peer, other.id)
+                self.on_link_close(peer, other.id)
                 self.link_lost(other, peer_id)
 
     def link_lost(self, peer: Peer, peer_id: str) -> None:
         """Break the connection from one peer to another, and notify the former."""
-        self.link_closed(peer, peer_id)
+        self.on_link_close(peer, peer_id)
         if peer.engine is not None:
             peer.call_soon(lambda: peer.running.link_lost(peer_id, peer.now()))
 
@@ -275,7 +275,7 @@ class VirtualCluster(ClusterBase[Peer]):
         for action in actions:
             pair = (peer.id, action.peer_id)
             if action.message is None:
-                self.link_closed(peer, action.peer_id)
+                self.on_link_close(peer, action.peer_id)
                 continue
             if self._last_sent.get(pair) == self.now and not action.keep:
                 continue  # With ZMQ_SNDHWM 1, the previous message is still queued.
@@ -295,7 +295,7 @@ class VirtualCluster(ClusterBase[Peer]):
             self._routing_ids[connection], self._connections[identity] = identity, connection
         return self._routing_ids[connection]
 
-    def link_closed(self, peer: Peer, peer_id: str) -> None:
+    def on_link_close(self, peer: Peer, peer_id: str) -> None:
         self._identities[peer.id, peer_id] = self._identities.get((peer.id, peer_id), 0) + 1
 
     def deliver(self, source: str, target: str, frames: list[bytes]) -> None:
@@ -311,7 +311,7 @@ class VirtualCluster(ClusterBase[Peer]):
             frame_count = _ZMQ_RAFT_FRAME_COUNTS.get(frames[1]) if {source, target} & self.zmq_raft_ids else None
             peer.deliver("", [identity, *frames[:frame_count]])
 
-        self.at(self.now + self.delay, arrive)
+        self.call_at(self.now + self.delay, arrive)
 
     def reply(self, peer: Peer, frames: Sequence[bytes]) -> None:
         identity, *message = frames
@@ -329,7 +329,7 @@ class VirtualCluster(ClusterBase[Peer]):
             if (source, target) not in self.cut and self._identities.get((target, source), 0) == identity:
                 self.peers[target].deliver(source, frames)
 
-        self.at(self.now + self.delay, arrive)
+        self.call_at(self.now + self.delay, arrive)
 
     # --- clients ----------------------------------------------------------------------------------------------------
 

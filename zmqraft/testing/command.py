@@ -22,19 +22,19 @@ from zmqraft.testing.simulator.run import OBJECTS, RunResult, Workload, run_seed
 
 #: The maximum number of trace lines shown for a failed seed.
 _LINES_MAX = 120
-#: The time between two progress messages, in seconds.
+#: The interval between progress messages, in seconds.
 _PROGRESS_INTERVAL_S = 10.0
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line, and return the exit status."""
     options = _parser().parse_args(arguments)
-    began = time.monotonic()
+    start = time.monotonic()
     totals: Counter[str] = Counter()
     failed: list[int] = []
     hashes: dict[int, str] = {}
     slowest = (0.0, 0)
-    progress_at = began + _PROGRESS_INTERVAL_S
+    progress_at = start + _PROGRESS_INTERVAL_S
     for result, seconds in _results(options):
         if time.monotonic() >= progress_at:
             progress_at = time.monotonic() + _PROGRESS_INTERVAL_S
@@ -48,10 +48,10 @@ def main(arguments: list[str] | None = None) -> int:
             failed.append(result.seed)
             _report(result, options)
     if options.hashes is not None:
-        Path(options.hashes).write_text("".join(f"{seed} {each}\n" for seed, each in hashes.items()), encoding="utf-8")
+        Path(options.hashes).write_text("".join(f"{seed} {text}\n" for seed, text in hashes.items()), encoding="utf-8")
     last = options.first_seed + options.seeds - 1
     failed_seeds = f" (seeds {', '.join(map(str, failed))})" if failed else ""
-    elapsed = time.monotonic() - began
+    elapsed = time.monotonic() - start
     print(
         f"seeds {options.first_seed} to {last} ({'compiled' if EXTENSIONS else 'pure'}): "
         f"{len(failed)} violations{failed_seeds}; "
@@ -90,8 +90,8 @@ def _workload(options: argparse.Namespace) -> Workload:
 
 
 def _run_once(workload: Workload, seed: int) -> tuple[RunResult, float]:
-    began = time.process_time()
-    return run_seed(seed, workload=workload), time.process_time() - began
+    start = time.process_time()
+    return run_seed(seed, workload=workload), time.process_time() - start
 
 
 def _report(result: RunResult, options: argparse.Namespace) -> None:

@@ -1,7 +1,7 @@
 """Checks that a state machine is deterministic, by comparing replicas in separate processes after every entry.
 
 The replicas apply the same entries with different hash seeds (and therefore set orders), clocks, time zones and random
-seeds. If their states diverge, the state machine depends on one of these.
+seeds. If their states diverge, the state machine depends on one of these inputs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.testing.replicas import import_module_at, shifted_clock
 
-#: The clock offset between replicas in seconds, and their time zones.
+#: The clock offset between replicas, in seconds.
 _CLOCK_STEP = 7919.0
 _ZONES = ("UTC", "Pacific/Auckland", "America/St_Johns")
 
@@ -56,7 +56,7 @@ class BlockingAdapter(StateMachineBase):
 
 
 def as_blocking(machine: StateMachineBase | zmqraft.asyncio.StateMachineBase) -> StateMachineBase:
-    """Wrap an asyncio state machine in a `BlockingAdapter`. Return a blocking one unchanged."""
+    """Wrap an asyncio state machine in a `BlockingAdapter`. Return any other unchanged."""
     return BlockingAdapter(machine) if isinstance(machine, zmqraft.asyncio.StateMachineBase) else machine
 
 
@@ -85,7 +85,7 @@ def check_determinism(
     replicas: int = 3,
     timeout: float = 60.0,
 ) -> int:
-    """Apply the same updates to several replicas, and compare all their attributes after each.
+    """Apply the same updates to several replicas, and compare all their attributes after each update.
 
     This cannot detect nondeterminism that is rare or takes hours to appear.
 
@@ -106,10 +106,10 @@ def check_determinism(
     """
     path, name = inspect.getsourcefile(machine), machine.__qualname__
     if path is None or "." in name:
-        raise ValueError(f"{name} must be a class at the top level of a file")
+        raise ValueError(f"{name} must be a module-level class")
     lines = "".join(f"{update.hex()}\n" for update in updates)
-    place = machine.__module__, path, name
-    states = [_run_replica(number, place, lines, timeout) for number in range(replicas)]
+    location = machine.__module__, path, name
+    states = [_run_replica(number, location, lines, timeout) for number in range(replicas)]
     count = lines.count("\n")
     for index in range(1, count + 1):
         found = [state[index - 1] for state in states]
@@ -123,17 +123,17 @@ def check_determinism(
     return count
 
 
-def _run_replica(number: int, place: tuple[str, str, str], lines: str, timeout: float) -> list[tuple[str, str]]:
+def _run_replica(number: int, location: tuple[str, str, str], lines: str, timeout: float) -> list[tuple[str, str]]:
     """Run a replica, and return the hash and a text prefix of its state after each entry."""
     environment = {**os.environ, "PYTHONHASHSEED": str(number + 1), "TZ": _ZONES[number % len(_ZONES)]}
     environment["PYTHONPATH"] = os.pathsep.join(entry for entry in sys.path if entry)
-    command = [sys.executable, "-m", "zmqraft.testing.determinism", str(number), *place]
-    done = subprocess.run(
+    command = [sys.executable, "-m", "zmqraft.testing.determinism", str(number), *location]
+    process = subprocess.run(
         command, input=lines, capture_output=True, text=True, timeout=timeout, env=environment, check=False
     )
-    states = [(str(digest), str(text)) for digest, text in map(json.loads, done.stdout.splitlines())]
-    if done.returncode != 0 or len(states) != lines.count("\n"):
-        raise RuntimeError(f"replica {number + 1} failed after {len(states)} entries:\n{done.stderr}")
+    states = [(str(digest), str(text)) for digest, text in map(json.loads, process.stdout.splitlines())]
+    if process.returncode != 0 or len(states) != lines.count("\n"):
+        raise RuntimeError(f"replica {number + 1} failed after {len(states)} entries:\n{process.stderr}")
     return states
 
 

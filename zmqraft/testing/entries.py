@@ -23,7 +23,7 @@ def make_entry(index: int, term: int = 1, data: bytes = b"data", type: EntryType
 
 
 def random_entry(random: Random, index: int, term: int, size_max: int = 60) -> LogEntry:
-    """Return an entry of random type. Some have no request id, or a duplicate one."""
+    """Return an entry of random type. Its request id may be zero or a duplicate."""
     kind = random.random()
     if kind < 0.1:
         return LogEntry.checkpoint(index, term)
@@ -52,9 +52,9 @@ def forget_requests(log: LogBase, before_seconds: int) -> None:
     assert isinstance(index, RequestIndex)
     if index.ttl_ms is None:
         raise ValueError("request ids never expire in this log")
-    later = before_seconds + -(-index.ttl_ms // 1000)
-    entries = [LogEntry(last + n, 1, EntryType.STATE, request_id_at(later, last + n), b"later") for n in range(1, 33)]
-    clock, index.clock = index.clock, lambda: later
+    future = before_seconds + -(-index.ttl_ms // 1000)
+    entries = [LogEntry(last + n, 1, EntryType.STATE, request_id_at(future, last + n), b"later") for n in range(1, 33)]
+    clock, index.clock = index.clock, lambda: future
     index.add(batch_of(*entries))
     index.clock = clock
     index.truncate_after(last)

@@ -48,8 +48,8 @@ class RaftSimulation:
                 fault plan, and the end of the trace.
         """
 
-        def state(each: StateMachineBase) -> object:
-            return canonical(state_of(each.machine if isinstance(each, BlockingAdapter) else each))
+        def state(replica: StateMachineBase) -> object:
+            return canonical(state_of(replica.machine if isinstance(replica, BlockingAdapter) else replica))
 
         workload = Workload(lambda: as_blocking(machine()), command, state)
         results = []
@@ -65,7 +65,7 @@ def _failure_report(result: RunResult, workload: Workload) -> str:
     shrunk = shrink(result, runs_max=20, workload=workload)
     faults = "\n".join(f"  {fault}" for fault in shrunk.faults)
     trace = "\n".join(f"  {line}" for line in shrunk.lines[-40:])
-    return f"with these faults:\n{faults}\nthe end of the trace:\n{trace}"
+    return f"faults:\n{faults}\nend of the trace:\n{trace}"
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ class Operation:
         return self.returned_at < math.inf
 
     def finish(self, returned_at: float, index: int | None, result: Any = None) -> None:
-        """Record the return of the operation."""
+        """Set `returned_at`, `index` and `result` when the operation returns."""
         self.returned_at, self.index, self.result = returned_at, index, result
 
 
@@ -77,10 +77,10 @@ def check_log(history: Iterable[Operation], log: Sequence[bytes | None] | None =
         if operation.returned_at < operation.called_at:
             raise HistoryError(f"{operation.request_id.hex()} returned before it was called")
         if by_index.setdefault(index, operation.request_id) != operation.request_id:
-            raise HistoryError(f"index {index} was given to {by_index[index].hex()} and {operation.request_id.hex()}")
+            raise HistoryError(f"index {index} has both {by_index[index].hex()} and {operation.request_id.hex()}")
         if by_id.setdefault(operation.request_id, index) != index:
             raise HistoryError(
-                f"{operation.request_id.hex()} got the indexes {by_id[operation.request_id]} and {index}"
+                f"{operation.request_id.hex()} has two indexes: {by_id[operation.request_id]} and {index}"
             )
     _check_real_time([operation for operation in operations if operation.is_done])
     if log is not None:
@@ -91,8 +91,8 @@ def _check_real_time(done: list[Operation]) -> None:
     """Check real-time order. A retried update counts from its first call, since any call may have appended it."""
     first_called: dict[bytes, float] = {}
     for operation in done:
-        at = first_called.get(operation.request_id, math.inf)
-        first_called[operation.request_id] = min(at, operation.called_at)
+        earliest = first_called.get(operation.request_id, math.inf)
+        first_called[operation.request_id] = min(earliest, operation.called_at)
     returned = sorted(done, key=lambda operation: operation.returned_at)
     times = [operation.returned_at for operation in returned]
     highest: list[Operation] = []
@@ -111,17 +111,19 @@ def _check_real_time(done: list[Operation]) -> None:
 
 def _check_against_log(operations: list[Operation], by_id: dict[bytes, int], log: Sequence[bytes | None]) -> None:
     called = {operation.request_id: operation.called_at for operation in reversed(operations)}
-    at: dict[bytes, int] = {}
+    index_of: dict[bytes, int] = {}
     for index, request_id in enumerate(log, 1):
         if request_id is None:
             continue
         if request_id not in called:
             raise HistoryError(f"{request_id.hex()} is at index {index}, but no client has sent it")
-        if at.setdefault(request_id, index) != index:
-            raise HistoryError(f"{request_id.hex()} is in the log twice, at {at[request_id]} and {index}")
+        if index_of.setdefault(request_id, index) != index:
+            raise HistoryError(f"{request_id.hex()} is in the log twice, at {index_of[request_id]} and {index}")
     for request_id, index in by_id.items():
-        if at.get(request_id) != index:
-            raise HistoryError(f"{request_id.hex()} returned index {index}, but is at {at.get(request_id)} in the log")
+        if index_of.get(request_id) != index:
+            raise HistoryError(
+                f"{request_id.hex()} returned index {index}, but is logged at {index_of.get(request_id)}"
+            )
 
 
 # --- a key-value store ----------------------------------------------------------------------------------------------
@@ -156,12 +158,12 @@ def _outcome(operation: Operation, value: object) -> tuple[bool, object]:
     if kind == "get":
         return operation.result == value, value
     if kind == "put":
-        # A put returns the previous value or nothing, so there is nothing to check.
+        # A put returns the previous value or nothing, so its result is not checked.
         return True, arguments[0]
     if kind == "cas":
         matches = value == arguments[0]
         return not operation.is_done or operation.result is matches, arguments[1] if matches else value
-    raise HistoryError(f"not an operation of a key-value store: {operation.command!r}")
+    raise HistoryError(f"unknown key-value operation: {operation.command!r}")
 
 
 def _is_read_only(operation: Operation) -> bool:
@@ -207,7 +209,7 @@ def _search(key: str, operations: list[Operation], initial: object, steps_max: i
                 stack.append((done | 1 << position, after))
     raise HistoryError(
         f"key {key!r}: its {len(operations)} operations are not linearizable; at most {longest} of "
-        f"{required.bit_count()} completed ones are consistent"
+        f"{required.bit_count()} completed operations are consistent"
     )
 
 

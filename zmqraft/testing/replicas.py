@@ -45,8 +45,8 @@ class NotReplicableError(AssertionError):
 class SimulatedPeer:
     """Applies commands like a `Peer`, but without a network.
 
-    Two more replicas apply them later, with seeded lag, crashes and snapshots. One of them is restored from a snapshot
-    before each command. States are compared after every command.
+    Two more replicas apply the commands later, with seeded lag, crashes and snapshots. One replica is restored from a
+    snapshot before each command. States are compared after every command.
 
     Args:
         objects: The replicated objects, by name.
@@ -54,8 +54,8 @@ class SimulatedPeer:
     """
 
     def __init__(self, objects: Mapping[str, Replicated], seed: int) -> None:
-        self._initial = {name: copy.deepcopy(each) for name, each in objects.items()}
-        self._names = {id(each): name for name, each in objects.items()}
+        self._initial = {name: copy.deepcopy(obj) for name, obj in objects.items()}
+        self._names = {id(obj): name for name, obj in objects.items()}
         self._random = Random(seed)
         self._results: dict[bytes, bytes] = {}
         self._replica = Replica("0", objects, self._results.__setitem__)
@@ -99,7 +99,7 @@ class SimulatedPeer:
         except Exception as error:
             if _state(self._replica) != before:
                 raise NotReplicableError(
-                    f"{call} has changed the state and then raised {error!r}; check first, then change"
+                    f"{call} modified the state and then raised {error!r}; validate before modifying"
                 ) from error
             raise
         return cast(_R, value)
@@ -126,13 +126,13 @@ class SimulatedPeer:
         """Randomly restart a replica, take a snapshot, let the replica catch up, or do nothing."""
         chance = self._random.random()
         if chance < 0.1:
-            self._others[number - 1] = self._restarted(number)
+            self._others[number - 1] = self._restart(number)
         elif chance < 0.2:
             self._snapshot = (self._replica.index, b"".join(self._replica.snapshot()))
         elif chance < 0.7:
             self._catch_up(number)
 
-    def _restarted(self, number: int) -> Replica:
+    def _restart(self, number: int) -> Replica:
         replica = self._new_replica(number)
         if self._snapshot is not None and self._random.random() < 0.7:
             index, data = self._snapshot
@@ -146,14 +146,14 @@ class SimulatedPeer:
                 # As after a restart, values that were aliased become separate copies.
                 replica.read_snapshot(replica.snapshot())(replica.index)
             _apply(replica, entry, number)
-            reason = "a clock, a random number, a global variable, or a change of a value that is in the state twice"
+            reason = "a clock, a random number, a global variable, or a mutation of an aliased value"
             self._compare(entry, _outcome(replica, entry), reason)
 
     def _compare(self, entry: LogEntry, outcome: bytes, reason: str) -> None:
         if outcome != (expected := self._outcomes[entry.index - 1]):
             codec = self._replica.codec
             call = codec.unpack(entry.data[2:])[0]
-            difference = _difference(codec, "", *(_named_parts(codec, call, each) for each in (expected, outcome)))
+            difference = _difference(codec, "", *(_named_parts(codec, call, data) for data in (expected, outcome)))
             raise NotReplicableError(f"after {call}, {difference}. Perhaps the command depends on {reason}")
 
     def finish(self) -> None:
@@ -164,12 +164,12 @@ class SimulatedPeer:
         """
         for number in (1, 2):
             self._catch_up(number)
-        classes = {name: type(each) for name, each in self._initial.items()}
+        classes = {name: type(obj) for name, obj in self._initial.items()}
         if any("<locals>" in cls.__qualname__ for cls in classes.values()):
             return  # another process cannot import them
         task = {
             "objects": {name: _location_of(cls) for name, cls in classes.items()},
-            "initial": {name: self._replica.codec.pack(each.dump()).hex() for name, each in self._initial.items()},
+            "initial": {name: self._replica.codec.pack(obj.dump()).hex() for name, obj in self._initial.items()},
             "entries": [(entry.request_id.hex(), entry.data.hex()) for entry in self._log],
         }
         for entry, outcome in zip(self._log, _outcomes_in_subprocess(task), strict=True):
@@ -191,7 +191,11 @@ class Replicas:
         return self._peers[-1]
 
     def finish(self) -> None:
-        """Compare the final states of all peers."""
+        """Compare the final states of all peers.
+
+        Raises:
+            NotReplicableError: The replicas diverged.
+        """
         for peer in self._peers:
             peer.finish()
 
@@ -216,9 +220,9 @@ def shifted_clock(seconds: float) -> Iterator[None]:
 
 def _state(replica: Replica) -> bytes:
     try:
-        return replica.codec.pack([[name, each.dump()] for name, each in replica.objects.items()])
+        return replica.codec.pack([[name, obj.dump()] for name, obj in replica.objects.items()])
     except (TypeError, ValueError, OverflowError) as error:
-        raise NotReplicableError(f"a command has put something into the state that cannot be stored: {error}") from None
+        raise NotReplicableError(f"cannot serialize the state after a command: {error}") from None
 
 
 def _outcome(replica: Replica, entry: LogEntry) -> bytes:
@@ -280,8 +284,8 @@ def _location_of(cls: type[Replicated]) -> tuple[str, str | None, str]:
 def _outcomes_in_subprocess(task: dict[str, Any]) -> list[bytes]:
     """Apply the entries in a process with another hash seed, and return the outcome of each."""
     seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
-    path = os.pathsep.join(each for each in sys.path if each)
-    done = subprocess.run(
+    path = os.pathsep.join(entry for entry in sys.path if entry)
+    process = subprocess.run(
         [sys.executable, "-m", "zmqraft.testing.replicas"],
         input=json.dumps(task),
         capture_output=True,
@@ -290,9 +294,9 @@ def _outcomes_in_subprocess(task: dict[str, Any]) -> list[bytes]:
         env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": path, "TZ": "OTHER-12:45"},
         check=False,
     )
-    if done.returncode != 0:
-        raise RuntimeError(f"a simulated peer failed in its process:\n{done.stderr}")
-    return [bytes.fromhex(line) for line in done.stdout.splitlines()]
+    if process.returncode != 0:
+        raise RuntimeError(f"replica subprocess failed:\n{process.stderr}")
+    return [bytes.fromhex(line) for line in process.stdout.splitlines()]
 
 
 def import_module_at(name: str, path: str | None) -> ModuleType:
@@ -315,9 +319,9 @@ def _main(task: dict[str, Any], write: Callable[[str], object]) -> None:
     for name, (module, path, qualname) in task["objects"].items():
         cls = getattr(import_module_at(module, path), qualname)
         objects[name] = cls.__new__(cls)
-    codec = Replica("codec", {name: copy.copy(each) for name, each in objects.items()}).codec
-    for name, each in objects.items():
-        each.load(codec.unpack(bytes.fromhex(task["initial"][name])))
+    codec = Replica("codec", {name: copy.copy(obj) for name, obj in objects.items()}).codec
+    for name, obj in objects.items():
+        obj.load(codec.unpack(bytes.fromhex(task["initial"][name])))
     replica = Replica("other", objects)
     for index, (request_id, data) in enumerate(task["entries"], 1):
         entry = LogEntry(index, 1, EntryType.STATE, bytes.fromhex(request_id), bytes.fromhex(data))

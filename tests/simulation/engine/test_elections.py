@@ -128,7 +128,7 @@ def test_stalled_follower_drains_inbox_before_campaigning(monkeypatch: pytest.Mo
 
     def receive(deadline: float) -> bool:
         monkeypatch.undo()
-        follower.clock.base += 1.0
+        follower.clock.local_base += 1.0
         return False
 
     monkeypatch.setattr(follower, "receive", receive)

@@ -108,8 +108,8 @@ ACTIONS: dict[str, Callable[[Bad], Any]] = {
         ("keys", r"list\(Bad\.values\[0\]\)\[99\] is 0\..* on one peer"),
         ("length", r"Bad\.values\[0\]\[\d\] exists on one peer, but not on another"),
         ("item", r"Bad\.values\[0\]\.count is \d+ on one peer and"),
-        ("object", "put something into the state that cannot be stored: a value of type object"),
-        ("fail", r"Bad\.do has changed the state and then raised KeyError\(\); check first, then change"),
+        ("object", "cannot serialize the state after a command: a value of type object"),
+        ("fail", r"Bad\.do modified the state and then raised KeyError\(\); validate before modifying"),
     ],
 )
 def test_bad_commands_are_found(action: str, message: str) -> None:
@@ -134,7 +134,7 @@ def test_a_value_may_not_be_in_the_state_twice() -> None:
         peer.apply(bad.do, "share")
         replicas.finish()
 
-    with pytest.raises(NotReplicableError, match="a change of a value that is in the state twice"):
+    with pytest.raises(NotReplicableError, match="a mutation of an aliased value"):
         run()
 
 

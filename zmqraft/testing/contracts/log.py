@@ -1,6 +1,6 @@
 """Contract tests for `zmqraft.api.LogBase`.
 
-They check only the documented guarantees, so any log that passes can replace the built-in one.
+The tests check only the documented guarantees, so any log that passes can replace `FileLog`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class LogContract(ABC):
     """Contract tests for a log. Subclass it and implement `open_log`.
 
     Attributes:
-        seeds: The randomized tests run once per seed.
+        seeds: The seeds for the randomized tests.
     """
 
     seeds: ClassVar[Sequence[int]] = range(12)
@@ -56,7 +56,8 @@ class LogContract(ABC):
             snapshot: ``(index, term, data)`` of the snapshot that precedes a new log.
 
         Returns:
-            The log under test. A reopened log must contain every synced entry, and may contain unsynced ones.
+            The log under test. A reopened log must contain every synced entry, and may contain unsynced
+            entries.
         """
 
     # --- random operations ------------------------------------------------------------------------------------------
@@ -133,7 +134,7 @@ class LogContract(ABC):
         log = self.open_log("empty")
         check((log.first_index, log.last_index, log.last_term), (1, 0, 0), "first_index, last_index, last_term")
         check((log.snapshot.index, log.snapshot.term, log.snapshot.size), (0, 0, 0), "the snapshot")
-        check(log.snapshot.read(0, 10), b"", "the data of the snapshot")
+        check(log.snapshot.read(0, 10), b"", "the snapshot data")
         check((log.term_runs(), log.config_indexes(), log.prune_index), ([], [], 0), "runs, configs, prune_index")
         check(log.find_request(bytes(12)), None, "find_request of the zero id")
         check_raises(ValueError, "reading a missing entry", log.read, 1, 1, 100)
@@ -155,7 +156,7 @@ class LogContract(ABC):
         log.close()
 
     def test_begin_sync(self) -> None:
-        """The returned function syncs the existing entries in another thread, while new ones are appended."""
+        """The returned function syncs the existing entries in another thread, concurrently with appends."""
         log = self.open_log("begin-sync")
         entries = [make_entry(index) for index in range(1, 11)]
         log.append(batch_of(*entries[:5]))
@@ -233,7 +234,7 @@ class LogContract(ABC):
         log.close()
 
     def test_append_after_truncate(self) -> None:
-        """After a restart, the log has the new entries and none of the truncated ones."""
+        """After a restart, the log has the new entries, but no truncated entry."""
         log = self.open_log("replacing")
         log.append(batch_of(*(make_entry(index) for index in range(1, 31))))
         log.sync()
@@ -248,13 +249,13 @@ class LogContract(ABC):
         log.close()
 
     def test_log_starts_after_snapshot(self) -> None:
-        """The snapshot's term serves as the term of the entry before the first one."""
+        """The snapshot's term serves as the term of the entry before ``first_index``."""
         log = self.open_log("above", (50, 6, b"snapshot"))
         state = (log.first_index, log.last_index, log.last_term, log.prune_index)
         check(state, (51, 50, 6, 50), "first_index, last_index, last_term, prune_index")
         check([log.term_at(index) for index in (49, 50, 51)], [None, 6, None], "term_at 49 to 51")
         check((log.snapshot.index, log.snapshot.term, log.snapshot.size), (50, 6, 8), "the snapshot")
-        check(log.snapshot.read(4, 100), b"shot", "the data of the snapshot")
+        check(log.snapshot.read(4, 100), b"shot", "the snapshot data")
         check_raises(ValueError, "a term below the snapshot's", log.append, batch_of(make_entry(51, 5)))
         log.append(batch_of(make_entry(51, 6), make_entry(52, 7)))
         check(log.term_runs(), [(51, 6), (52, 7)], "term_runs")
@@ -278,10 +279,10 @@ class LogContract(ABC):
             _compact_log(log, index, b"state at %d" % index)
             check((log.first_index, log.last_index), (index + 1, 30), "first_index and last_index")
             check((log.snapshot.index, log.snapshot.term), (index, entries[index - 1].term), "the snapshot")
-            check(log.snapshot.read(0, 100), b"state at %d" % index, "the data of the snapshot")
-            check(log.snapshot.context, SnapshotContext(_PEERS, 1, log.packed_requests(index), 7), "its context")
+            check(log.snapshot.read(0, 100), b"state at %d" % index, "the snapshot data")
+            check(log.snapshot.context, SnapshotContext(_PEERS, 1, log.packed_requests(index), 7), "the context")
             check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
-            check([log.term_at(at) for at in (index - 1, index)], [None, log.snapshot.term], "term_at the snapshot")
+            check([log.term_at(i) for i in (index - 1, index)], [None, log.snapshot.term], "term_at the snapshot")
             check(log.size_between(index + 1, 30), sum(sizes[index:]), "size_between")
             check(log.find_request(entries[0].request_id), 1, "find_request of an entry below the snapshot")
             check_raises(ValueError, "reading below the first index", log.read, index, 30, 100)
@@ -362,8 +363,8 @@ class LogContract(ABC):
         receiver.write(memoryview(b"shot"))
         received = receiver.finish()
         check((received.index, received.term, received.size), (20, 2, 8), "index, term and size of the snapshot")
-        check(received.read(0, 100), b"snapshot", "its data")
-        check(received.context.peers, _PEERS, "its configuration")
+        check(received.read(0, 100), b"snapshot", "the received data")
+        check(received.context.peers, _PEERS, "the received configuration")
         receiver.abort()
         check_raises(StorageError, "a chunk after finish", receiver.write, b"")
         check((log.snapshot.index, read_all(log)), (0, entries), "the log")
@@ -371,16 +372,16 @@ class LogContract(ABC):
         check_raises(ValueError, "installing a superseded snapshot", log.install, received)
         other.abort()
         check_raises(StorageError, "a chunk after abort", other.write, b"x")
-        again = log.begin_receive(22, 2, 3, SnapshotContext())
+        superseded = log.begin_receive(22, 2, 3, SnapshotContext())
         last = log.begin_receive(22, 2, 3, SnapshotContext())
-        check_raises(StorageError, "a chunk for a superseded receiver", again.write, b"x")
+        check_raises(StorageError, "a chunk for a superseded receiver", superseded.write, b"x")
         last.write(b"x")
         log = self.open_log("receiving")
         check((log.snapshot.index, read_all(log)), (0, entries), "the log after reopening")
         log.close()
 
     def test_rejects_invalid_incoming_snapshot(self) -> None:
-        """An incoming snapshot must be newer than the current one and have a valid context."""
+        """An incoming snapshot must be newer than the current snapshot and have a valid context."""
         log = self.open_log("not received", (50, 6, b"state"))
         ids = request_id_at(1_700_000_001, 1) + (7).to_bytes(8, "little")
         for what, arguments in {
@@ -398,21 +399,21 @@ class LogContract(ABC):
         """If the log ends before the snapshot or conflicts with its term, only the snapshot remains."""
         for name, index, term in (("above", 50, 7), ("next", 31, 3), ("conflict", 12, 2), ("last", 30, 4)):
             log = self.open_log(f"installing {name}")
-            entries = [make_entry(at, 1 + at // 15) for at in range(1, 31)]
+            entries = [make_entry(i, 1 + i // 15) for i in range(1, 31)]
             log.append(batch_of(*entries))
             log.sync()
-            known = request_id_at(1_700_000_005, 5)
-            context = SnapshotContext(_PEERS, 9, known + (11).to_bytes(8, "little"), 1_600_000_000)
+            known_id = request_id_at(1_700_000_005, 5)
+            context = SnapshotContext(_PEERS, 9, known_id + (11).to_bytes(8, "little"), 1_600_000_000)
             log.install(_receive_snapshot(log, index, term, b"state of the leader", context))
-            for found in ("", "after reopening"):
-                what = f"({name}) {found}"
+            for phase in ("", "after reopening"):
+                what = f"({name}) {phase}"
                 state = (log.first_index, log.last_index, log.last_term, log.snapshot.index, log.snapshot.term)
                 check(state, (index + 1, index, term, index, term), f"the indexes and terms {what}")
                 check(log.snapshot.read(0, 100), b"state of the leader", f"the snapshot's data {what}")
-                check(log.snapshot.context, context, f"its context {what}")
+                check(log.snapshot.context, context, f"the context {what}")
                 check((log.term_runs(), log.config_indexes()), ([], []), f"term_runs and config_indexes {what}")
                 check((log.term_at(index), log.term_at(index + 1)), (term, None), f"term_at {what}")
-                check(log.find_request(known), 11, f"an id from the snapshot {what}")
+                check(log.find_request(known_id), 11, f"an id from the snapshot {what}")
                 check(log.find_request(entries[3].request_id), None, f"an id from the replaced log {what}")
                 check(
                     (log.prune_index, log.requests_expired_until),
@@ -420,12 +421,12 @@ class LogContract(ABC):
                     f"prune_index and the watermark {what}",
                 )
                 log = self.open_log(f"installing {name}")
-            new = [make_entry(at, term + 1) for at in range(index + 1, index + 30)]
+            new = [make_entry(i, term + 1) for i in range(index + 1, index + 30)]
             for entry in new:
                 log.append(batch_of(entry))
             log.sync()
             log = self.open_log(f"installing {name}")
-            check(read_all(log), new, "the entries after it")
+            check(read_all(log), new, "the entries after the snapshot")
             log.close()
 
     def test_install_without_context(self) -> None:
@@ -455,7 +456,7 @@ class LogContract(ABC):
             check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
             for _ in range(2):
                 check((log.snapshot.index, log.snapshot.read(0, 100)), (index, b"state at %d" % index), "the snapshot")
-                check(read_all(log), entries[index:], "the entries after it")
+                check(read_all(log), entries[index:], "the entries after the snapshot")
                 check([log.find_request(entry.request_id) for entry in entries], [*range(1, 31)], "the ids")
                 log = self.open_log("installing a compaction")
         log.close()

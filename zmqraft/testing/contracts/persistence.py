@@ -24,7 +24,7 @@ class PersistenceContract(ABC):
     """Contract tests for a peer's persistent state. Subclass it and implement `open_state`.
 
     Attributes:
-        seeds: The randomized test runs once per seed.
+        seeds: The seeds for the randomized test.
     """
 
     seeds: ClassVar[Sequence[int]] = range(5)

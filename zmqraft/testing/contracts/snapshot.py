@@ -15,7 +15,7 @@ class SnapshotContract(ABC):
 
     @abstractmethod
     def make_snapshot(self, index: int, term: int, data: bytes) -> SnapshotBase:
-        """Create a snapshot. Earlier ones may still be open.
+        """Create a snapshot. Earlier snapshots may still be open.
 
         Args:
             index: Index of the last entry that the snapshot covers.
@@ -44,7 +44,7 @@ class SnapshotContract(ABC):
                 offset, length = random.randrange(size + 2), random.choice([0, 1, 100, 65536, size])
                 part = snapshot.read(offset, length)
                 check(part == data[offset : offset + length], True, f"{length} of {size} bytes from {offset} match")
-            check(b"".join(snapshot.read(at, 4096) for at in range(0, size, 4096)) == data, True, "the data matches")
+            check(b"".join(snapshot.read(pos, 4096) for pos in range(0, size, 4096)) == data, True, "the data matches")
             check((snapshot.read(size, 10), snapshot.read(size + 100, 10)), (b"", b""), "the data after the end")
             snapshot.close()
 
@@ -52,7 +52,7 @@ class SnapshotContract(ABC):
         """A snapshot can still be read after a newer one has been created."""
         old = self.make_snapshot(1, 1, b"old state")
         new = self.make_snapshot(2, 1, b"new state")
-        check((old.read(0, 100), new.read(0, 100)), (b"old state", b"new state"), "the data of both")
+        check((old.read(0, 100), new.read(0, 100)), (b"old state", b"new state"), "old and new snapshot data")
         old.close()
         new.close()
 

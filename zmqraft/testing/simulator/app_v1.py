@@ -38,7 +38,7 @@ class Ledger(Replicated):
         if call in self.notes:
             self.problems.append(f"{call} is applied twice")
         if self.last is not None and self.now < self.last:
-            self.problems.append(f"the time goes back from {self.last} to {self.now}")
+            self.problems.append(f"time regressed from {self.last} to {self.now}")
         self.notes[call], self.last = note, self.now
         return self.log_index, self.random.random(), self.now
 

@@ -53,7 +53,7 @@ class Ledger(Replicated):
         if call in self.notes:
             self.problems.append(f"{call} is applied twice")
         if self.last is not None and self.now < self.last:
-            self.problems.append(f"the time goes back from {self.last} to {self.now}")
+            self.problems.append(f"time regressed from {self.last} to {self.now}")
         self.notes[call], self.last = note, self.now
         if self.version >= 2:
             self.weight += note.weight * factor

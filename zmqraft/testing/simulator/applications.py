@@ -32,19 +32,21 @@ from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.replica import MAGIC, codec_for, encode_call
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
 from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.peer import Clock, PeerLink, SimulatedPeer
+from zmqraft.testing.simulator.peer import Clock, SimulatedHandle, SimulatedPeer
 from zmqraft.testing.simulator.runner import Process, SimulatedRunner
 
 _T = TypeVar("_T")
 
-#: The mean time between calls, the call timeout, and the lease duration, in seconds.
+#: The mean time between calls, in seconds.
 _THINK_S = 0.25
+#: The call timeout, in seconds.
 _DEADLINE_S = 1.5
+#: The lease duration, in seconds.
 _LEASE_S = 0.6
-#: How long the applications may take to recover after the cluster has, in seconds.
+#: The timeout for application recovery once the cluster is healthy, in seconds.
 _RECOVERY_S = 40.0
-#: Comparing states is slow, so do it only at multiples of this index. A divergence persists until then.
-_COMPARED = 4
+#: The number of entries between state comparisons, which are slow. A divergence persists until the next comparison.
+_COMPARE_INTERVAL = 4
 #: Entries from unrelated writers. The last two cannot be decoded.
 _UNRELATED_ENTRIES = (b"{}", MAGIC + b"\x94\xa1x\x00\xc0\xc0", MAGIC + b"\xc1" * 9)
 
@@ -92,12 +94,12 @@ class _Node(Node):
 
     def snapshot(self) -> tuple[int, list[bytes]]:
         if self.is_corrupted:
-            raise ReplicaFailedError("a fault has altered this state")
+            raise ReplicaFailedError("state corrupted by fault injection")
         return super().snapshot()
 
     def forget_history(self) -> None:
         def fail() -> None:
-            raise Violation("replica", f"{self.replica.id} believes that the cluster was reinitialized")
+            raise Violation("replica", f"{self.replica.id} wrongly detected a cluster reinitialization")
 
         self.runner.call_soon(fail)  # the caller would catch an exception
 
@@ -125,7 +127,7 @@ class _Machine(Machine):
         self._check = check
 
     def start(self, peer: PeerHandle) -> None:
-        assert isinstance(peer, PeerLink)
+        assert isinstance(peer, SimulatedHandle)
         self.link = peer
         self.node.start()
 
@@ -163,11 +165,11 @@ class _Application(PeerBase):
         await self._refresh()
 
     async def run_on_one(self, name: str, function: Callable[[Lease], Awaitable[None]]) -> None:
-        """See `Peer.run_on_one`. There is no ``finally``, because a killed process cannot clean up."""
-        lease, ended, now = await self._acquire(name, _LEASE_S), self._new_signal(), self._node.now
-        self._node.runner.start("renews", self._renew(lease, _LEASE_S, lambda seconds: ended.wait(now() + seconds)))
+        """See `Peer.run_on_one`. Omits ``finally``, because a killed process cannot clean up."""
+        lease, finished, now = await self._acquire(name, _LEASE_S), self._new_signal(), self._node.now
+        self._node.runner.start("renews", self._renew(lease, _LEASE_S, lambda seconds: finished.wait(now() + seconds)))
         await function(lease)
-        ended.set()
+        finished.set()
         await self._release(lease)
 
 
@@ -176,19 +178,19 @@ class _Observer:
 
     def __init__(self, cluster: SimulatedCluster, number: int) -> None:
         self.id = f"observer {number}"
-        self.has_ended = False
+        self.has_exited = False
         self._clock = Clock()
         self._cluster = cluster
 
     def now(self) -> float:
-        return self._clock.local(self._cluster.now)
+        return self._clock.monotonic(self._cluster.now)
 
     def wall_seconds(self) -> float:
         return self._clock.wall(self._cluster.now)
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         delay = self._clock.delay(when, self._cluster.now)
-        self._cluster.at(self._cluster.now + delay, lambda: None if self.has_ended else step())
+        self._cluster.call_at(self._cluster.now + delay, lambda: None if self.has_exited else step())
 
 
 class Applications:
@@ -210,20 +212,22 @@ class Applications:
         self._observer: _Observer | None = None
         # By index and code version: the first process to reach the index, and its state.
         self._states: dict[tuple[int, str], tuple[str, bytes]] = {}
-        # The calls with an unknown outcome, and the known outcomes by call number.
+        # The calls with an unknown outcome.
         self._unknown: list[_Call] = []
+        # The known outcomes, by call number.
         self._outcomes: dict[int, Any] = {}
-        # The index of the last entry with a known outcome, and the acknowledged notes in the ledger.
+        # The index of the last entry with a known outcome.
         self._acknowledged = 0
+        # The keys of the acknowledged notes in the ledger.
         self._written: set[str] = set()
         # The latest lease of each process, which outlives a killed process.
         self._leases: dict[str, Lease] = {}
         # The index at which all members had version 2, and the first index that version 1 could not apply.
         self._upgraded_at = self._refused_at = math.inf
         self._has_corrupted = False
-        self._is_over = False
+        self._is_finished = False
         self._numbers = itertools.count(1)
-        cluster.at(random.uniform(0.0, 3.0), self._change_observer)
+        cluster.call_at(random.uniform(0.0, 3.0), self._change_observer)
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -251,12 +255,12 @@ class Applications:
 
     def _change_observer(self) -> None:
         """Start or stop the observer, and schedule the next change."""
-        if not self._is_over:
+        if not self._is_finished:
             if self._observer is None:
                 self._observe(self._random.choice(_VERSIONS))
             else:
                 self._end_observer()
-            self._cluster.at(self._cluster.now + self._random.uniform(0.1, 5.0), self._change_observer)
+            self._cluster.call_at(self._cluster.now + self._random.uniform(0.1, 5.0), self._change_observer)
 
     def _observe(self, module: ModuleType) -> _Node:
         self._observer = _Observer(self._cluster, next(self._numbers))
@@ -267,7 +271,7 @@ class Applications:
 
     def _end_observer(self) -> None:
         if self._observer is not None:
-            self._observer.has_ended = True
+            self._observer.has_exited = True
             del self._nodes[self._observer.id]
             self._cluster.network.reset_all(self._observer.id)
             self._observer = None
@@ -278,11 +282,11 @@ class Applications:
         """Call commands until the process exits, and retry some calls of earlier processes."""
         node = app.node
         pause = node.runner.new_signal()
-        while self._unknown or not self._is_over:
+        while self._unknown or not self._is_finished:
             await pause.wait(node.now() + random.expovariate(1 / _THINK_S))
-            if self._unknown and (self._is_over or random.random() < 0.3):
+            if self._unknown and (self._is_finished or random.random() < 0.3):
                 call = random.choice(self._unknown)
-            elif not self._is_over:
+            elif not self._is_finished:
                 call = _Call(next(self._numbers), node.runner.new_request_id())
                 self._unknown.append(call)
             else:
@@ -306,9 +310,9 @@ class Applications:
         if is_known and call in self._unknown:
             self._unknown.remove(call)
         if outcome is not None:
-            self._ended(app, call, command, outcome)
+            self._check_outcome(app, call, command, outcome)
 
-    def _ended(self, app: _Application, call: _Call, command: BoundCommand[..., Any], outcome: Any) -> None:
+    def _check_outcome(self, app: _Application, call: _Call, command: BoundCommand[..., Any], outcome: Any) -> None:
         """Check the outcome of a call, which must be the same for every retry."""
         index = self._cluster.invariants.indexes.get(call.request_id)
         if index is None:
@@ -316,7 +320,7 @@ class Applications:
         self._acknowledged = max(self._acknowledged, index)
         first = self._outcomes.setdefault(call.number, outcome)
         if outcome != first:
-            raise Violation("outcome", f"the outcome of call {call.number} was {first}, and is {outcome} now")
+            raise Violation("outcome", f"the outcome of call {call.number} changed from {first} to {outcome}")
         if command.command.name == "write" and isinstance(outcome, tuple):
             self._written.add(str(call.number))
 
@@ -346,13 +350,13 @@ class Applications:
         """Check that reads after a refresh are not stale."""
         node = app.node
         pause = node.runner.new_signal()
-        while not self._is_over:
+        while not self._is_finished:
             await pause.wait(node.now() + random.expovariate(1 / _THINK_S))
-            least = self._acknowledged
+            index_min = self._acknowledged
             with contextlib.suppress(RequestError):
                 await app.refresh()
-                if node.replica.index < least:
-                    raise Violation("stale", f"after a refresh, {app.id} is at entry {node.replica.index}, not {least}")
+                if node.replica.index < index_min:
+                    raise Violation("stale", f"after a refresh, {app.id} is at {node.replica.index}, not {index_min}")
 
     async def _hold_lock(self, app: _Application, random: Random) -> None:
         """Check mutual exclusion of a lock."""
@@ -365,12 +369,12 @@ class Applications:
                 holders = [holder for holder, held in self._leases.items() if held.is_held]
                 if len(holders) > 1 and self._has_accurate_clocks:
                     raise Violation("lock", f"{' and '.join(holders)} hold the same lock")
-                if self._is_over:
+                if self._is_finished:
                     break
                 await pause.wait(node.now() + 0.1)
             del self._leases[app.id]
 
-        while not self._is_over:
+        while not self._is_finished:
             app.in_flight += 1
             with contextlib.suppress(RequestError, CommandError):
                 await app.run_on_one("work", hold)
@@ -386,8 +390,8 @@ class Applications:
     def corrupt_state(self, peer: SimulatedPeer) -> bool:
         """Corrupt a peer's state if the other members can detect it. Return whether it was corrupted."""
         node = self._nodes[peer.id]
-        members = [self._nodes[each] for each in peer.running.raft.configuration.urls if each in self._nodes]
-        if len(members) < 3 or any(each.is_corrupted or each.failure is not None for each in members):
+        members = [self._nodes[member] for member in peer.running.raft.configuration.urls if member in self._nodes]
+        if len(members) < 3 or any(member.is_corrupted or member.failure is not None for member in members):
             return False
         ledger: Any = node.replica.objects["Ledger"]
         ledger.notes["altered"] = node.module.Note("altered")
@@ -423,7 +427,7 @@ class Applications:
                 raise Violation("replica", f"after entry {index}, the objects of {replica.id} fail: {node.failure}")
             self._refused_at = min(self._refused_at, last_index)
             return
-        if index % _COMPARED:
+        if index % _COMPARE_INTERVAL:
             return
         state = b"".join(replica.snapshot())
         first_id, first = self._states.setdefault((index, node.module.__name__), (replica.id, state))
@@ -454,7 +458,7 @@ class Applications:
             self._wait(
                 lambda: not any(node.is_corrupted for node in nodes), "a comparison that detects the corrupted state"
             )
-        self._is_over = True
+        self._is_finished = True
         self._end_observer()
         nodes.append(self._observe(_NEW))
         self._wait(lambda: not self._unknown, "the outcome of all calls")

@@ -20,9 +20,9 @@ from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
 from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.machine import KeyValueMachine, encode_command
 
-_GRACE = 0.1
+_RETRY_DELAY_S = 0.1
 _READ_MAX = 20
-#: A fifth of all messages are batches of updates.
+#: The random value above which a client sends a batch of updates.
 _BATCH_THRESHOLD = 0.8
 
 
@@ -36,9 +36,9 @@ class _Pending:
     #: The acknowledged index, if this is a deliberate duplicate of a completed update.
     known_index: int | None = None
     attempt: int = 0
-    #: The peer that it was last sent to.
+    #: The recipient of the latest attempt.
     target: str | None = None
-    #: For a read: the highest index acknowledged to any client when it began. The read must cover it.
+    #: For a read: the minimum valid result, which is the highest index acknowledged before the read began.
     acknowledged_until: int = 0
     #: Whether the log had no request ids yet when this request was first sent.
     may_be_refused: bool = False
@@ -101,7 +101,7 @@ class SimulatedClient:
         self._counter = 0
         self._value = 0
         cluster.clients[name] = self._receive
-        cluster.at(cluster.now + random.random() * think_s, self._next)
+        cluster.call_at(cluster.now + random.random() * think_s, self._next)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -111,7 +111,7 @@ class SimulatedClient:
         return not self._pending
 
     def stop(self) -> None:
-        """Stop generating requests. Pending ones are still retried."""
+        """Stop generating requests. Pending requests are still retried."""
         self.stopped = True
 
     def _next(self) -> None:
@@ -130,7 +130,7 @@ class SimulatedClient:
             else:
                 self.update()
         delay = self._random.expovariate(1 / self._think_s) if self._think_s else 0.0
-        self._cluster.at(self._cluster.now + delay, self._next)
+        self._cluster.call_at(self._cluster.now + delay, self._next)
 
     def update(self) -> bytes:
         """Send a new update, and return its request id."""
@@ -230,15 +230,15 @@ class SimulatedClient:
         pending.attempt += 1
         attempt = pending.attempt
 
-        def overdue() -> None:
+        def on_timeout() -> None:
             if self._pending.get(pending.message_id) is pending and pending.attempt == attempt:
                 self._fail_over(None, pending.target)
                 self._send(pending)
 
-        self._cluster.at(self._cluster.now + self._timeout_s, overdue)
+        self._cluster.call_at(self._cluster.now + self._timeout_s, on_timeout)
 
     def _fail_over(self, leader_id: str | None, failed_id: str | None) -> None:
-        """Switch to the leader, or else away from ``failed_id``, unless another request already has."""
+        """Switch to the leader if known. Otherwise pick another peer, if ``failed_id`` is still the target."""
         if leader_id in self._cluster.peers:
             self._target = leader_id
         elif self._target == failed_id:
@@ -270,12 +270,12 @@ class SimulatedClient:
         pending.attempt += 1
         attempt = pending.attempt
 
-        def again() -> None:
+        def retry() -> None:
             if self._pending.get(pending.message_id) is pending and pending.attempt == attempt:
                 self._send(pending)
 
-        delay = 0.002 if isinstance(leader_id, str) else _GRACE
-        self._cluster.at(self._cluster.now + delay, again)
+        delay = 0.002 if isinstance(leader_id, str) else _RETRY_DELAY_S
+        self._cluster.call_at(self._cluster.now + delay, retry)
 
     def _update_reply(self, peer_id: str, pending: _Pending, reply: list[bytes]) -> None:
         ok, result, _ = Protocols.REQUEST_UPDATE.decode_response(reply)
@@ -304,7 +304,7 @@ class SimulatedClient:
             del self._pending[pending.message_id]
             updates = pending.updates or [pending]
             for index, update in enumerate(updates, int(result) - len(updates) + 1):
-                self._acknowledged(peer_id, update, index)
+                self._on_ack(peer_id, update, index)
 
     def _change_reply(self, pending: _Pending, reply: list[bytes]) -> None:
         status, value = Protocols.CONFIG_UPDATE.decode_response(reply)
@@ -316,16 +316,16 @@ class SimulatedClient:
             del self._pending[pending.message_id]
             if status == constants.CONFIG_ACCEPTED:
                 self.changes += 1
-                self._cluster.invariants.change_acknowledged(int(value))
+                self._cluster.invariants.on_change_ack(int(value))
 
-    def _acknowledged(self, peer_id: str, pending: _Pending, index: int) -> None:
+    def _on_ack(self, peer_id: str, pending: _Pending, index: int) -> None:
         cluster = self._cluster
         peer = cluster.peers[peer_id]
         if pending.known_index not in (None, index):
             raise AssertionError(
                 f"{pending.message_id.hex()} was at {pending.known_index}, but is now acknowledged at {index}"
             )
-        cluster.invariants.update_acknowledged(pending.message_id, index)
+        cluster.invariants.on_update_ack(pending.message_id, index)
         if pending.operation is not None:
             result = peer.machine.results.get(index) if isinstance(peer.machine, KeyValueMachine) else None
             pending.operation.finish(cluster.now, index, result)
@@ -341,5 +341,5 @@ class SimulatedClient:
             # These may not be the requested entries, if an earlier response was lost. Real clients detect that.
             last = decode_uint(reply[2])
             batch = EntryBatch.from_frames(last - len(reply[3:]) + 1, reply[3:])
-            self._cluster.invariants.entries_read(peer_id, batch)
+            self._cluster.invariants.on_read(peer_id, batch)
         self.reads += 1

@@ -34,7 +34,7 @@ __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
 SECRET = b"simulated"
 #: The number of recent requests kept per peer, for checking its responses.
 _REQUESTS_KEPT = 512
-#: Identity, message id, type, secret, table, data. A follower that forwards updates appends its id.
+#: The frames in a client's batch: identity, message id, type, secret, table and data. A follower appends its id.
 _CLIENTS_UPDATES_FRAMES = 6
 #: Leader messages other than AppendEntries.
 _OTHER_LEADER_MESSAGES = frozenset(
@@ -127,12 +127,12 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.make_machine: Callable[[SimulatedPeer], StateMachineBase] = lambda peer: machine()
         self._settings = {"index_file_capacity": 16, **settings}
         self.network = Network(
-            Random(f"{seed} network"), lambda: self.now, self.at, self._request_arrives, self._reply_arrives
+            Random(f"{seed} network"), lambda: self.now, self.call_at, self._on_request, self._on_reply
         )
-        self.network.routing_id, self.network.on_break = self._routing_id, self._link_broke
+        self.network.routing_id, self.network.on_break = self._routing_id, self._on_link_break
         self.invariants = Invariants(self.peers)
         self.responses = ResponseTracker()
-        #: Response callbacks of clients, by endpoint. Each takes the peer id and the frames.
+        #: Response callbacks of clients, by endpoint. Each receives the peer id and the frames.
         self.clients: dict[str, Callable[[str, list[bytes]], None]] = {}
         #: Whether applications may create request ids with skewed timestamps.
         self.has_skewed_request_ids = False
@@ -145,7 +145,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         #: Called with the peer and an operation name, such as ``"election"``, during that operation.
         self.on_operation: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
         #: Called with the peer and the error when a peer fails to start.
-        self.on_refusal: Callable[[SimulatedPeer, BaseException], None] = self._refuse
+        self.on_start_failure: Callable[[SimulatedPeer, BaseException], None] = self._fail_start
         members = [str(number) for number in range(1, size + 1)]
         for peer_id in members:
             self.add(peer_id, members)
@@ -153,7 +153,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def add(self, peer_id: str, members: Iterable[str]) -> SimulatedPeer:
-        """Add and return a stopped peer whose configured peer list is ``members``."""
+        """Add and return a stopped peer with the id ``peer_id`` and the configured peer list ``members``."""
         addresses = tuple(PeerAddress(member, self.url_of(member)) for member in members)
         peer = SimulatedPeer(
             self,
@@ -175,7 +175,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     @staticmethod
     def url_of(peer_id: str) -> str:
-        """Return the URL of a peer."""
+        """Return the URL of the peer ``peer_id``."""
         return f"tcp://10.0.0.{peer_id}:8047"
 
     @staticmethod
@@ -184,7 +184,11 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         return url.split(":")[1].rpartition(".")[2]
 
     def start(self, *ids: str) -> None:
-        """Start the given peers, or all peers by default."""
+        """Start the peers ``ids``, or all peers by default.
+
+        Raises:
+            Violation: A peer failed to start, and `on_start_failure` has its default value.
+        """
         for peer_id in ids or self.ids:
             peer = self.peers[peer_id]
             self.trace.note(self.now, f"{peer_id} starts")
@@ -198,17 +202,17 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
                 self.trace.note(self.now, f"{peer_id} fails to start: {error}")
                 peer.stop()
                 peer.disk.kill()
-                self.on_refusal(peer, error)
+                self.on_start_failure(peer, error)
             else:
-                self.invariants.log_opened(peer)
+                self.invariants.on_log_open(peer)
 
     def kill(self, peer_id: str) -> None:
-        """Kill the process, like SIGKILL. Unsynced writes survive in the page cache."""
+        """Kill the peer ``peer_id``, like SIGKILL. Unsynced writes survive in the page cache."""
         self._stop(peer_id, "is killed")
         self.peers[peer_id].disk.kill()
 
     def close(self, peer_id: str) -> None:
-        """Shut the peer down cleanly, like SIGTERM."""
+        """Shut down the peer ``peer_id`` cleanly, like SIGTERM."""
         self._stop(peer_id, "shuts down")
         peer = self.peers[peer_id]
         peer.disk.cut_after = None
@@ -217,32 +221,32 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         peer.disk.kill()
 
     def power_cut(self, peer_id: str) -> None:
-        """Cut the machine's power. Unsynced writes may be lost."""
+        """Cut the power of the peer ``peer_id``. Unsynced writes may be lost."""
         self._stop(peer_id, "loses power")
         self.peers[peer_id].disk.power_cut(self._crash_random)
 
     def wipe(self, peer_id: str) -> None:
-        """Kill the process, and replace its disk with an empty one."""
+        """Kill the peer ``peer_id``, and erase its disk."""
         self._stop(peer_id, "loses its disk")
         self.peers[peer_id].disk.wipe()
-        self.invariants.wiped(peer_id)
+        self.invariants.on_wipe(peer_id)
 
     def set_peer_list(self, peer_id: str, members: Iterable[str]) -> None:
-        """Set the configured peer list for the peer's next start."""
+        """Set the configured peer list of ``peer_id`` to ``members``, effective at its next start."""
         peer = self.peers[peer_id]
-        peer.settings = replace(peer.settings, peers=tuple(PeerAddress(each, self.url_of(each)) for each in members))
+        peer.settings = replace(peer.settings, peers=tuple(PeerAddress(name, self.url_of(name)) for name in members))
 
     def _stop(self, peer_id: str, how: str) -> None:
         peer = self.peers[peer_id]
         if peer.engine is not None:
-            self.invariants.stopping(peer)
+            self.invariants.before_stop(peer)
             peer.stop()
         self.trace.note(self.now, f"{peer_id} {how}")
         self.network.reset_all(peer_id)
 
-    def ended(self, peer: SimulatedPeer, failure: BaseException) -> None:
+    def on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         self.trace.note(self.now, f"{peer.id} crashes: {failure!r}" if str(failure) else f"{peer.id} loses power")
-        self.invariants.stopping(peer)
+        self.invariants.before_stop(peer)
         self.network.reset_all(peer.id)
         if isinstance(failure, PowerCut):
             peer.disk.power_cut(self._crash_random)
@@ -254,47 +258,47 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         if not isinstance(failure, PowerCut):
             raise Violation("failure", f"{peer.id} stopped: {failure}") from failure
 
-    def _refuse(self, peer: SimulatedPeer, failure: BaseException) -> None:
+    def _fail_start(self, peer: SimulatedPeer, failure: BaseException) -> None:
         raise Violation("startup failure", f"{peer.id} failed to start: {failure}") from failure
 
-    def iteration_finished(self, peer: SimulatedPeer) -> None:
+    def after_iteration(self, peer: SimulatedPeer) -> None:
         if peer.engine is not None:
             self.invariants.check(peer)
-            self.responses.iteration_finished(peer)
+            self.responses.after_iteration(peer)
 
     def on_role_change(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")
         if peer.running.raft.role in (Role.CANDIDATE, Role.LEADER):
             self.on_operation(peer, "election")
 
-    def preparing(self, peer: SimulatedPeer) -> None:
+    def before_preallocate(self, peer: SimulatedPeer) -> None:
         self.on_operation(peer, "file allocation")
 
-    def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
-        self.invariants.log_appended(peer, batch)
+    def on_append(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        self.invariants.on_append(peer, batch)
         if batch.config_positions():
             self.on_operation(peer, "configuration")
 
-    def log_truncated(self, peer: SimulatedPeer, index: int) -> None:
+    def on_truncate(self, peer: SimulatedPeer, index: int) -> None:
         self.trace.note(self.now, f"{peer.id} truncates its log after {index}")
-        self.invariants.log_truncated(peer, index)
+        self.invariants.on_truncate(peer, index)
         self.on_operation(peer, "truncation")
 
-    def log_replaced(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
+    def before_install(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
         self.trace.note(self.now, f"{peer.id} installs the snapshot at {snapshot.index}")
-        self.invariants.log_replaced(peer, snapshot)
+        self.invariants.before_install(peer, snapshot)
         self.on_operation(peer, "installation")
 
-    def proposed(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
-        self.responses.proposed(peer, request_ids)
+    def on_propose(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
+        self.responses.on_propose(peer, request_ids)
 
-    def applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
-        self.invariants.applied(peer, batch)
-        self.responses.applied(peer, (batch.request_id(position) for position in range(len(batch))))
+    def on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        self.invariants.on_apply(peer, batch)
+        self.responses.on_apply(peer, (batch.request_id(position) for position in range(len(batch))))
         self._check_state(peer, batch.last_index)
 
-    def restored(self, peer: SimulatedPeer, index: int) -> None:
-        self.invariants.restored(peer, index)
+    def on_restore(self, peer: SimulatedPeer, index: int) -> None:
+        self.invariants.on_restore(peer, index)
         self._check_state(peer, index)
 
     def _check_state(self, peer: SimulatedPeer, index: int) -> None:
@@ -317,40 +321,40 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             frames, entries = action.message
             message = [*frames, *(entries.frames() if entries is not None else ())]
             if message[1] in (constants.APPEND_ENTRIES, constants.PACKED_APPEND):
-                self.invariants.append_sent(peer, message)
+                self.invariants.on_append_sent(peer, message)
             elif message[1] == constants.REQUEST_VOTE:
-                self.invariants.vote_requested(peer, message)
+                self.invariants.on_vote_request(peer, message)
             self.network.send(peer.id, action.peer_id, message, keep=action.keep)
 
     def _routing_id(self, source: str, target: str) -> bytes | None:
         return self.peers[source].running.routing_id(target) if source in self.peers else None
 
-    def _link_broke(self, source: str, target: str) -> None:
+    def _on_link_break(self, source: str, target: str) -> None:
         """Notify a peer of a broken connection, but not always: safety must not depend on it."""
         peer = self.peers.get(source)
         if peer is not None and peer.engine is not None and self._crash_random.random() < 0.7:
             peer.call_soon(lambda: peer.running.link_lost(target, peer.now()))
 
-    def link_closed(self, peer: SimulatedPeer, peer_id: str) -> None:
+    def on_link_close(self, peer: SimulatedPeer, peer_id: str) -> None:
         self.network.close(peer.id, peer_id)
 
     def reply(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         identity, message_id, *rest = frames
         request = self._requests[peer.id].get((identity, message_id))
-        self.responses.replied(peer, identity, message_id, rest)
+        self.responses.on_reply(peer, identity, message_id, rest)
         if request is not None and rest[:1] != [constants.REJECTED]:
-            self.invariants.replied(peer, request[0], rest, is_repeated=request[1])
+            self.invariants.on_reply(peer, request[0], rest, is_repeated=request[1])
             if request[0][0] == constants.REQUEST_VOTE and rest[1]:
                 self.on_operation(peer, "vote")
         self.network.reply(identity, [message_id, *rest])
 
-    def _request_arrives(self, target: str, frames: list[bytes]) -> None:
+    def _on_request(self, target: str, frames: list[bytes]) -> None:
         peer = self.peers.get(target)
         if peer is None or peer.engine is None:
             return
         self.trace.note(self.now, target, frames)
         if frames[2] in _OTHER_LEADER_MESSAGES:
-            self.invariants.protocol.leader_message_received(target, frames[2])
+            self.invariants.protocol.on_leader_message(target, frames[2])
         elif frames[2] in (constants.APPEND_ENTRIES, constants.PACKED_APPEND, constants.REQUEST_VOTE):
             requests = self._requests[target]
             key = frames[0], frames[1]
@@ -360,19 +364,19 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         elif frames[2] == constants.CONFIG_UPDATE:
             self.invariants.requested_changes.add(frames[1])
         elif frames[2] == constants.REQUEST_UPDATE:
-            self.responses.arrived(peer, frames, frames[1])
+            self.responses.on_request(peer, frames, frames[1])
         elif frames[2] == constants.UPDATES:
             ids = [update.request_id for update in unpack(0, *frames[4:6])]
-            self.proposed(peer, ids)
+            self.on_propose(peer, ids)
             if len(frames) == _CLIENTS_UPDATES_FRAMES:
-                self.responses.arrived(peer, frames, ids[-1])
+                self.responses.on_request(peer, frames, ids[-1])
         peer.deliver("", frames)
 
-    def _reply_arrives(self, source: str, target: str, frames: list[bytes]) -> None:
+    def _on_reply(self, source: str, target: str, frames: list[bytes]) -> None:
         """Deliver a response to the DEALER socket of ``source``."""
         self.trace.note(self.now, f"{source} < {target}", frames)
         if source in self.peers:
-            self.invariants.responded(source, target)
+            self.invariants.on_response(source, target)
             self.peers[source].deliver(target, frames)
         elif (client := self.clients.get(source)) is not None:
             client(target, frames)

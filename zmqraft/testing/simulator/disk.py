@@ -58,9 +58,9 @@ class _File:
         for sector in range(start // SECTOR_SIZE, -(-stop // SECTOR_SIZE)):
             durable = self.dirty.get(sector, self.lost.get(sector))
             if durable is not None:
-                at = sector * SECTOR_SIZE
-                low, high = max(start, at), min(stop, at + SECTOR_SIZE)
-                if self.data[low:high] != durable[low - at : high - at]:
+                base = sector * SECTOR_SIZE
+                low, high = max(start, base), min(stop, base + SECTOR_SIZE)
+                if self.data[low:high] != durable[low - base : high - base]:
                     return False
         return True
 
@@ -108,9 +108,9 @@ class _File:
         size = len(self.data) if Unsynced(self, -1) in kept else self.durable_size
         data = self.data.ljust(size, b"\0")
         for sector, durable in (*self.dirty.items(), *self.lost.items()):
-            at = sector * SECTOR_SIZE
-            if at < size and Unsynced(self, sector) not in kept:
-                data[at : at + SECTOR_SIZE] = durable
+            base = sector * SECTOR_SIZE
+            if base < size and Unsynced(self, sector) not in kept:
+                data[base : base + SECTOR_SIZE] = durable
         file = _File()
         file.data, file.durable_size = data[:size], size
         return file
@@ -163,13 +163,13 @@ class SimulatedDisk(FileSystem):
 
     Attributes:
         syncs_to_fail: The number of upcoming syncs that fail with EIO.
-        failing: Only syncs whose path contains this string fail.
+        failing: A substring that restricts sync failures to matching paths.
         drops_pages: Whether data stays readable after a failed sync, but is never written back, as on Linux.
         is_full: Whether growing a file fails with ENOSPC.
         free_size: The reported free space in bytes. It has no other effect.
         sync_s: The sync latency in seconds, which the caller simulates.
-        cut_after: Power fails after this many more changes. Further changes raise `PowerCut` until `power_cut` or
-            `kill` is called.
+        cut_after: The number of disk changes before power fails. Further changes raise `PowerCut` until `power_cut`
+            or `kill` is called.
     """
 
     def __init__(self, host: str = "simulated") -> None:
@@ -177,7 +177,7 @@ class SimulatedDisk(FileSystem):
         self._handles: dict[int, _File] = {}
         self._paths: dict[int, str] = {}
         self._next_handle = 3
-        #: Handles up to this one belong to killed processes.
+        #: The highest handle that belongs to a killed process.
         self._killed_handle = 0
         self._locks: set[str] = set()
         self._lock_handles: dict[int, str] = {}
@@ -278,12 +278,12 @@ class SimulatedDisk(FileSystem):
         for part in _parts(path):
             if not isinstance(node, _Directory):
                 return False
-            below = node.entries.get(part)
+            child = node.entries.get(part)
             # A pending change to the same name may still reach the disk instead.
             is_pending = node.pending and part in [name for name, _ in node.pending]
-            if below is None or node.durable.get(part) is not below or is_pending:
+            if child is None or node.durable.get(part) is not child or is_pending:
                 return False
-            node = below
+            node = child
         if not isinstance(node, _File):
             return False
         if stop is None:
@@ -349,7 +349,7 @@ class SimulatedDisk(FileSystem):
             raise NotADirectoryError(errno.ENOTDIR, "Not a directory", path)
         return node
 
-    def _place(self, path: str) -> tuple[_Directory, str]:
+    def _split(self, path: str) -> tuple[_Directory, str]:
         parent, _, name = path.rstrip("/").rpartition("/")
         return self._directory(parent), name
 
@@ -376,7 +376,7 @@ class SimulatedDisk(FileSystem):
             self._change()
             self._grow(path)
             node = _File()
-            directory, name = self._place(path)
+            directory, name = self._split(path)
             directory.set(name, node)
         elif truncate:
             self._change()
@@ -448,7 +448,7 @@ class SimulatedDisk(FileSystem):
 
     def mkdir(self, path: str) -> None:
         self._change()
-        directory, name = self._place(path)
+        directory, name = self._split(path)
         if name in directory.entries:
             raise FileExistsError(errno.EEXIST, "File exists", path)
         self._grow(path)
@@ -456,25 +456,25 @@ class SimulatedDisk(FileSystem):
 
     def rename(self, source: str, target: str) -> None:
         self._change()
-        directory, name = self._place(source)
+        directory, name = self._split(source)
         node = directory.entries.get(name)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", source)
-        target_directory, target_name = self._place(target)
+        target_directory, target_name = self._split(target)
         target_directory.set(target_name, node)
         directory.set(name, None)
 
     def link(self, source: str, target: str) -> None:
         self._change()
         node = self._file(source)
-        directory, name = self._place(target)
+        directory, name = self._split(target)
         if name in directory.entries:
             raise FileExistsError(errno.EEXIST, "File exists", target)
         directory.set(name, node)
 
     def unlink(self, path: str) -> None:
         self._change()
-        directory, name = self._place(path)
+        directory, name = self._split(path)
         if name not in directory.entries:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         directory.set(name, None)
@@ -483,7 +483,7 @@ class SimulatedDisk(FileSystem):
         self._change()
         if self._directory(path).entries:
             raise OSError(errno.ENOTEMPTY, "Directory not empty", path)
-        directory, name = self._place(path)
+        directory, name = self._split(path)
         directory.set(name, None)
 
     def lock(self, path: str) -> int:

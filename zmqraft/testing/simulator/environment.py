@@ -18,7 +18,7 @@ from zmqraft.server.engine.peers.outbound import LinkAction
 
 _Peer = TypeVar("_Peer")
 
-#: A run with more events than this counts as a livelock.
+#: The maximum number of events per run (livelock detection).
 _EVENTS_MAX = 200_000
 
 
@@ -42,7 +42,7 @@ class Environment(Generic[_Peer]):
         now: The virtual time, in seconds.
         limits: The resource limits of all peers.
         iterations: The number of loop iterations of all peers.
-        fast_iterations: How many of them took the fast path.
+        fast_iterations: The number of fast-path iterations.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -54,7 +54,7 @@ class Environment(Generic[_Peer]):
 
     # --- virtual time -------------------------------------------------------------------------------------------------
 
-    def at(self, when: float, action: Callable[[], object]) -> None:
+    def call_at(self, when: float, action: Callable[[], object]) -> None:
         """Schedule ``action`` for the virtual time ``when``."""
         heapq.heappush(self._events, (when, next(self._sequence), action))
 
@@ -106,35 +106,35 @@ class Environment(Generic[_Peer]):
 
     # --- hooks --------------------------------------------------------------------------------------------------------
 
-    def iteration_finished(self, peer: _Peer) -> None:
+    def after_iteration(self, peer: _Peer) -> None:
         """Called after each step of the peer's thread, when its invariants must hold."""
 
-    def ended(self, peer: _Peer, failure: BaseException) -> None:
+    def on_crash(self, peer: _Peer, failure: BaseException) -> None:
         """Called after a fatal error or a power cut has stopped the peer."""
 
-    def link_closed(self, peer: _Peer, peer_id: str) -> None:
+    def on_link_close(self, peer: _Peer, peer_id: str) -> None:
         """Called after the peer has closed its DEALER socket to ``peer_id``."""
 
     def on_role_change(self, peer: _Peer) -> None:
         """Called after the peer's role or term has changed."""
 
-    def proposed(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:
+    def on_propose(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:
         """Called when the peer receives local updates, or updates forwarded by a follower."""
 
-    def applied(self, peer: _Peer, batch: EntryBatch) -> None:
+    def on_apply(self, peer: _Peer, batch: EntryBatch) -> None:
         """Called after the state machine has applied a batch."""
 
-    def restored(self, peer: _Peer, index: int) -> None:
+    def on_restore(self, peer: _Peer, index: int) -> None:
         """Called after the state machine has restored the snapshot at ``index``."""
 
-    def preparing(self, peer: _Peer) -> None:
+    def before_preallocate(self, peer: _Peer) -> None:
         """Called before the peer creates or extends a log file."""
 
-    def log_appended(self, peer: _Peer, batch: EntryBatch) -> None:
+    def on_append(self, peer: _Peer, batch: EntryBatch) -> None:
         """Called after a batch was appended to the log."""
 
-    def log_truncated(self, peer: _Peer, index: int) -> None:
+    def on_truncate(self, peer: _Peer, index: int) -> None:
         """Called after the entries following ``index`` were removed from the log."""
 
-    def log_replaced(self, peer: _Peer, snapshot: SnapshotBase) -> None:
+    def before_install(self, peer: _Peer, snapshot: SnapshotBase) -> None:
         """Called before the log installs a snapshot from the leader."""

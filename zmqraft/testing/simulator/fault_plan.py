@@ -65,8 +65,8 @@ KINDS: dict[str, _Limits] = {
     "disk wipe": (0.35, 0.5, 0, 1, 3),
     "peer list change": (0.25, 1.0, 1, 3, 2),
 }
-#: These may also occur during bootstrap.
-_EARLY = ("partition", "slow link", "kill", "pause", "misrouting", "disk wipe")
+#: The fault kinds that may also occur during bootstrap.
+_BOOTSTRAP_KINDS = ("partition", "slow link", "kill", "pause", "misrouting", "disk wipe")
 #: Like `KINDS`, for applications with replicated objects.
 APPLICATION_KINDS: dict[str, _Limits] = {
     "code version change": (0.7, 1.0, 0, 1, 6),
@@ -87,10 +87,10 @@ def _draw_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> li
     _, longest, low, high, count_max = limits
     faults = []
     for _ in range(random.randint(1, count_max)):
-        at = random.uniform(0.3, seconds - 1.0)
-        if kind in _EARLY and random.random() < 0.15:
-            at = random.uniform(0.0, 0.015)
+        start = random.uniform(0.3, seconds - 1.0)
+        if kind in _BOOTSTRAP_KINDS and random.random() < 0.15:
+            start = random.uniform(0.0, 0.015)
         # Squaring makes some faults so short that they end before an election does.
         duration = random.uniform(0.1, 1.0) ** random.choice((1, 2)) * longest
-        faults.append(Fault(kind, at, duration, random.uniform(low, high), random.randrange(1 << 30)))
+        faults.append(Fault(kind, start, duration, random.uniform(low, high), random.randrange(1 << 30)))
     return faults

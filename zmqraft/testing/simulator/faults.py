@@ -32,15 +32,16 @@ from zmqraft.testing.simulator.peer import SimulatedPeer
 
 __all__ = ["Faults"]
 
-#: New peers join only while the cluster has fewer peers than this.
+#: The maximum number of peers, including added peers.
 _PEERS_MAX = 7
-#: Limits of a torn zmq-raft append: the number of entries without data, and the size of each in bytes.
+#: The maximum number of entries without data in a torn zmq-raft append.
 _UNWRITTEN_ENTRIES_MAX = 3
+#: The maximum size of such an entry, in bytes.
 _UNWRITTEN_SIZE_MAX = 600
 
 
 class Faults:
-    """Injects faults into a cluster. ``delivered`` counts those that had an effect, by kind."""
+    """Injects faults into a cluster. ``delivered`` counts the faults that had an effect, by kind."""
 
     def __init__(
         self, cluster: SimulatedCluster, faults: list[Fault], applications: Applications | None = None
@@ -50,7 +51,7 @@ class Faults:
         self._cluster = cluster
         self._network = cluster.network
         self._applications = applications
-        self._over = False
+        self._is_healed = False
         # For each fault with a duration: its kind, and a predicate for whether it has had an effect.
         self._active: list[tuple[str, Callable[[], bool]]] = []
         # The scheduled restart time of each stopped peer.
@@ -65,20 +66,20 @@ class Faults:
         self._waiting: list[tuple[str, int, float]] = []
         #: The client for membership changes, created on first use.
         self.operator: SimulatedClient | None = None
-        cluster.on_end = self._ended
-        cluster.on_refusal = self._refused
+        cluster.on_end = self._on_crash
+        cluster.on_start_failure = self._on_start_failure
         cluster.on_operation = self._on_operation
         for fault in faults:
-            cluster.at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
+            cluster.call_at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
     # --- beginning and ending -----------------------------------------------------------------------------------------
 
     def _begin(self, fault: Fault) -> None:
         cluster = self._cluster
-        if self._over:
+        if self._is_healed:
             return
         if not cluster.alive:
-            cluster.at(cluster.now + 0.1, lambda: self._begin(fault))
+            cluster.call_at(cluster.now + 0.1, lambda: self._begin(fault))
             return
         self._begun.add(fault.kind)
         cluster.trace.note(cluster.now, f"*** {fault}")
@@ -94,30 +95,30 @@ class Faults:
         """Begin a fault, and end it after its duration. Extend it until it has had an effect."""
         begin()
 
-        def over() -> None:
-            if self._over:
+        def try_end() -> None:
+            if self._is_healed:
                 return
             if is_delivered():
                 self._cluster.trace.note(self._cluster.now, f"*** end of {fault.kind} (#{fault.number})")
                 end()
             else:
-                # Another fault may have ended this one.
+                # Another fault may have undone the injection.
                 begin()
-                self._cluster.at(self._cluster.now + 0.2, over)
+                self._cluster.call_at(self._cluster.now + 0.2, try_end)
 
         self._active.append((fault.kind, is_delivered))
-        self._cluster.at(self._cluster.now + fault.duration, over)
+        self._cluster.call_at(self._cluster.now + fault.duration, try_end)
 
     def _retry(self, fault: Fault) -> None:
         """Retry a fault shortly. It is not an error if its preconditions are never met."""
         self._optional.add(fault.kind)
-        self._cluster.at(self._cluster.now + 0.15, lambda: self._begin(fault))
+        self._cluster.call_at(self._cluster.now + 0.15, lambda: self._begin(fault))
 
-    def _counted(self, *counters: str) -> Callable[[], bool]:
+    def _watch_counters(self, *counters: str) -> Callable[[], bool]:
         """Return a predicate for whether any of these network counters has increased since this call."""
         counts = self._network.counts
         before = [counts[counter] for counter in counters]
-        return lambda: any(counts[counter] > was for counter, was in zip(counters, before, strict=True))
+        return lambda: any(counts[counter] > initial for counter, initial in zip(counters, before, strict=True))
 
     def _victim(self, random: Random) -> SimulatedPeer:
         """Choose a running peer, weighted toward members and most of all the leader."""
@@ -145,7 +146,7 @@ class Faults:
                 network.cut |= {(name, ids[0]) for name in cluster.clients}
 
         self._sustain(
-            fault, begin, lambda: network.heal(breaking=random.choice((0.0, 0.5, 1.0))), self._counted("stalled")
+            fault, begin, lambda: network.heal(breaking=random.choice((0.0, 0.5, 1.0))), self._watch_counters("stalled")
         )
 
     @staticmethod
@@ -174,24 +175,24 @@ class Faults:
             return {(a, b) for a, b in pairs if b == first}
         return pairs
 
-    def _rate_of(self, fault: Fault, attribute: str, counter: str) -> None:
+    def _sustain_rate(self, fault: Fault, attribute: str, counter: str) -> None:
         network = self._network
         values = itertools.chain((fault.value,), itertools.repeat(0.7))
         self._sustain(
             fault,
             lambda: setattr(network, attribute, next(values)),
             lambda: setattr(network, attribute, 0.0),
-            self._counted(counter),
+            self._watch_counters(counter),
         )
 
     def _connection_loss(self, fault: Fault, random: Random) -> None:
-        self._rate_of(fault, "loss", "broken")
+        self._sustain_rate(fault, "loss", "broken")
 
     def _reply_loss(self, fault: Fault, random: Random) -> None:
-        self._rate_of(fault, "reply_loss", "dropped")
+        self._sustain_rate(fault, "reply_loss", "dropped")
 
     def _duplicates(self, fault: Fault, random: Random) -> None:
-        self._rate_of(fault, "duplicates", "duplicated")
+        self._sustain_rate(fault, "duplicates", "duplicated")
 
     def _delay(self, fault: Fault, random: Random) -> None:
         network = self._network
@@ -199,7 +200,7 @@ class Faults:
             fault,
             lambda: setattr(network, "delay_max", max(fault.value, 0.02)),
             lambda: setattr(network, "delay_max", 0.001),
-            self._counted("delayed"),
+            self._watch_counters("delayed"),
         )
 
     def _slow_link(self, fault: Fault, random: Random) -> None:
@@ -209,12 +210,12 @@ class Faults:
         others = [name for name in (*self._cluster.ids, *self._cluster.clients) if name != victim]
         if random.random() < 0.5:
             others = [random.choice(others)]
-        ways = random.choice((1, 2, 3))
-        slow = [(victim, other) for other in others if ways & 1] + [(other, victim) for other in others if ways & 2]
+        mask = random.choice((1, 2, 3))
+        slow = [(victim, other) for other in others if mask & 1] + [(other, victim) for other in others if mask & 2]
 
         def end() -> None:
-            for way in slow:
-                network.slow.pop(way, None)
+            for link in slow:
+                network.slow.pop(link, None)
 
         self._sustain(fault, lambda: network.slow.update(dict.fromkeys(slow, fault.value)), end)
 
@@ -244,7 +245,7 @@ class Faults:
 
     def _half_open_connection(self, fault: Fault, random: Random) -> None:
         """Silently drop a peer's connections, like a firewall. TCP keepalive detects it after the duration."""
-        self._network.forget(self._victim(random).id, fault.duration)
+        self._network.make_half_open(self._victim(random).id, fault.duration)
         self.delivered["half-open connection"] += 1
 
     def _low_bandwidth(self, fault: Fault, random: Random) -> None:
@@ -269,41 +270,41 @@ class Faults:
         incarnation = victim.incarnation
 
         def on_timeout() -> None:
-            if victim.incarnation == incarnation and not self._over:
+            if victim.incarnation == incarnation and not self._is_healed:
                 self._cut_power(victim.id, fault.duration)
             elif not self.delivered["power cut"]:
                 # Another fault stopped the process first.
                 self._begin(fault)
 
-        self._cluster.at(self._cluster.now + 0.3, on_timeout)
+        self._cluster.call_at(self._cluster.now + 0.3, on_timeout)
 
     def _targeted_power_cut(self, fault: Fault, random: Random) -> None:
         """Cut the power of the next peer that performs a chosen operation, a few disk changes into it."""
-        what = random.choice(("election", "file allocation", *2 * ("configuration", "truncation", "installation")))
+        operation = random.choice(("election", "file allocation", *2 * ("configuration", "truncation", "installation")))
         # A snapshot installation makes the most disk changes.
-        changes = fault.value * 2 if what == "installation" else fault.value
-        self._waiting.append((what, int(changes), fault.duration))
+        changes = fault.value * 2 if operation == "installation" else fault.value
+        self._waiting.append((operation, int(changes), fault.duration))
         # The operation may never happen.
         self._optional.add(fault.kind)
 
-    def _on_operation(self, peer: SimulatedPeer, what: str) -> None:
-        if what == "vote" and self._wipes_voter:
+    def _on_operation(self, peer: SimulatedPeer, operation: str) -> None:
+        if operation == "vote" and self._wipes_voter:
             self._wipes_voter = False
-            self._cluster.at(self._cluster.now + 0.003, partial(self._wipe, peer, 0.0))
-        waiting = next((waiting for waiting in self._waiting if waiting[0] == what), None)
-        if waiting is None or self._over:
+            self._cluster.call_at(self._cluster.now + 0.003, partial(self._wipe, peer, 0.0))
+        waiting = next((waiting for waiting in self._waiting if waiting[0] == operation), None)
+        if waiting is None or self._is_healed:
             return
         self._waiting.remove(waiting)
         _, peer.disk.cut_after, seconds = waiting
-        self._cluster.trace.note(self._cluster.now, f"*** {peer.id}: power cut during {what}")
+        self._cluster.trace.note(self._cluster.now, f"*** {peer.id}: power cut during {operation}")
         self.delivered["targeted power cut"] += 1
         incarnation = peer.incarnation
 
         def on_timeout() -> None:
-            if peer.incarnation == incarnation and not self._over:
+            if peer.incarnation == incarnation and not self._is_healed:
                 self._cut_power(peer.id, seconds)
 
-        self._cluster.at(self._cluster.now + 0.05, on_timeout)
+        self._cluster.call_at(self._cluster.now + 0.05, on_timeout)
 
     def _cut_power(self, peer_id: str, seconds: float) -> None:
         self._cluster.power_cut(peer_id)
@@ -325,17 +326,17 @@ class Faults:
             if self._starts.get(peer_id) == when and peer.engine is None and not peer.is_down_permanently:
                 del self._starts[peer_id]
                 cluster.start(peer_id)
-                self._started(peer)
+                self._on_start(peer)
 
-        cluster.at(when, start)
+        cluster.call_at(when, start)
 
-    def _started(self, peer: SimulatedPeer) -> None:
+    def _on_start(self, peer: SimulatedPeer) -> None:
         if peer.engine is not None and self._corrupted.pop(peer.id, None) is not None:
-            # The peer has repaired the entry locally or from other peers, and `Invariants.log_opened` found nothing
+            # The peer has repaired the entry locally or from other peers, and `Invariants.on_log_open` found nothing
             # missing.
             self.delivered["bit flip"] += 1
 
-    def _ended(self, peer: SimulatedPeer, failure: BaseException) -> None:
+    def _on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         if isinstance(failure, PowerCut):
             self.delivered["power cut"] += 1
             self._start_later(peer.id, 0.2)
@@ -347,11 +348,11 @@ class Faults:
     def _is_injected_failure(self, peer: SimulatedPeer, failure: BaseException) -> bool:
         """Return whether a disk error injected since the last call explains the failure."""
         failures = peer.disk.failed_syncs + peer.disk.refused_writes
-        is_new = failures > self._failures.get(peer.id, 0)
+        has_increased = failures > self._failures.get(peer.id, 0)
         self._failures[peer.id] = failures
-        return is_new and isinstance(failure, StorageError)
+        return has_increased and isinstance(failure, StorageError)
 
-    def _refused(self, peer: SimulatedPeer, failure: BaseException) -> None:
+    def _on_start_failure(self, peer: SimulatedPeer, failure: BaseException) -> None:
         if isinstance(failure, CorruptionError) and self._is_expected_corruption(peer, failure):
             self._repair(peer, failure)
         elif self._is_injected_failure(peer, failure):
@@ -360,7 +361,7 @@ class Faults:
             raise Violation("startup failure", f"{peer.id} failed to start: {failure}") from failure
 
     def _is_expected_corruption(self, peer: SimulatedPeer, failure: CorruptionError) -> bool:
-        """Return whether a flipped bit, or a torn write that looks like one, explains the corruption."""
+        """Return whether a flipped bit, or a torn write that resembles it, explains the corruption."""
         return peer.id in self._corrupted or not self._cluster.invariants.holds(peer.id, failure.index or 0)
 
     def _repair(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
@@ -385,9 +386,9 @@ class Faults:
                 )
             finally:
                 if not is_repaired:
-                    self._cluster.invariants.log_repaired(peer.id)
+                    self._cluster.invariants.on_repair(peer.id)
             return
-        self._cluster.invariants.log_repaired(peer.id)
+        self._cluster.invariants.on_repair(peer.id)
         snapshot = other.log.snapshot
         peers = None if snapshot.context.peers is None else (snapshot.context.peers_index, snapshot.context.peers)
         requests = requests_up_to(other.log, snapshot.index, in_full=True)
@@ -421,7 +422,7 @@ class Faults:
     # --- disks --------------------------------------------------------------------------------------------------------
 
     def _disk_wipe(self, fault: Fault, random: Random) -> None:
-        """Wipe a peer's disk, now or right after its next vote, provided that the others form a quorum."""
+        """Wipe a peer's disk, now or right after its next vote, provided that the other peers form a quorum."""
         if fault.value < 0.3:
             self._wipes_voter = True
             self._optional.add(fault.kind)
@@ -431,13 +432,13 @@ class Faults:
     def _wipe(self, victim: SimulatedPeer, seconds: float) -> bool:
         cluster, invariants = self._cluster, self._cluster.invariants
         rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
-        known = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
+        configs = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
         if (
-            self._over
+            self._is_healed
             or self._corrupted
             or victim.engine is None
             or not (self.operator is None or self.operator.is_idle)
-            or not all(is_quorum(rest, each.voters) and min(map(len, each.voters)) > 1 for each in known)
+            or not all(is_quorum(rest, config.voters) and min(map(len, config.voters)) > 1 for config in configs)
         ):
             return False
         if len(victim.settings.peers) == 1:
@@ -500,7 +501,7 @@ class Faults:
         def begin() -> None:
             nonlocal is_retry
             alive = self._cluster.alive
-            # Only writes that grow a file fail. If there were none, fill all disks.
+            # Only writes that grow a file fail. If no write failed, fill all disks.
             for peer in [self._victim(random)] if alive and not is_retry else alive:
                 peer.disk.is_full = True
             is_retry = True
@@ -549,9 +550,9 @@ class Faults:
             self._retry(fault)
             return
         path, start, stop = location
-        places = random.choice([range(start, stop), *victim.log.slot_ranges(index)])
+        offsets = random.choice([range(start, stop), *victim.log.slot_ranges(index)])
         cluster.kill(victim.id)
-        victim.disk.flip(path, random.choice(places), random.randrange(8))
+        victim.disk.flip(path, random.choice(offsets), random.randrange(8))
         self._corrupted[victim.id] = index
         self._start_later(victim.id, fault.duration)
 
@@ -565,10 +566,10 @@ class Faults:
         clock = self._victim(random).clock
 
         def begin() -> None:
-            clock.wall_step += fault.value
+            clock.wall_offset += fault.value
 
         def end() -> None:
-            clock.wall_step -= fault.value
+            clock.wall_offset -= fault.value
 
         self._sustain(fault, begin, end)
 
@@ -577,16 +578,16 @@ class Faults:
     def _compaction(self, fault: Fault, random: Random) -> None:
         """Compact the log of one peer, or of all peers at once."""
         victims = [self._victim(random)] if fault.value < 0.6 else self._cluster.alive
-        victims = [each for each in victims if each.running.last_applied > each.log.snapshot.index]
+        victims = [peer for peer in victims if peer.running.last_applied > peer.log.snapshot.index]
         if not victims:
             self._retry(fault)
             return
         requests = []
-        for each in victims:
-            requests.append(each.compactor.request(force=False, install=False))
-            each.wake()
+        for peer in victims:
+            requests.append(peer.compactor.request(force=False, install=False))
+            peer.wake()
 
-        self._active.append(("compaction", lambda: any(each.done() and each.exception() is None for each in requests)))
+        self._active.append(("compaction", lambda: any(job.done() and job.exception() is None for job in requests)))
         # The process may stop before the compaction finishes.
         self._optional.add(fault.kind)
 
@@ -626,13 +627,13 @@ class Faults:
             cluster.start(peer_id)
 
         def restart(peer: SimulatedPeer) -> None:
-            if peer.engine is not None and not self._over:
+            if peer.engine is not None and not self._is_healed:
                 cluster.kill(peer.id)
                 self._start_later(peer.id, 0.05)
 
         for peer_id in old:
             cluster.set_peer_list(peer_id, old + new)
-            cluster.at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
+            cluster.call_at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
         self.delivered["peer list change"] += 1
 
     def _operator(self) -> SimulatedClient:
@@ -649,7 +650,7 @@ class Faults:
         target = random.choice([None, *sorted(leader.running.raft.configuration.urls)])
 
         def begin() -> None:
-            local = leader.clock.local(self._cluster.now)
+            local = leader.clock.monotonic(self._cluster.now)
             with contextlib.suppress(ValueError):
                 leader.running.transfer.begin(target, local, "a fault", force=False)
 
@@ -665,13 +666,13 @@ class Faults:
             return
         victim = cluster.peers[random.choice(cluster.ids)]
         rest = [peer.id for peer in cluster.peers.values() if peer is not victim]
-        known = cluster.invariants.configurations.values()
+        configs = cluster.invariants.configurations.values()
         is_changing = self.operator is not None and not self.operator.is_idle
         if (
             not is_changing
             and self._all_are_admitted
             and not self.delivered["peer list change"]
-            and all(is_quorum(rest, configuration.voters) for configuration in known)
+            and all(is_quorum(rest, configuration.voters) for configuration in configs)
         ):
             victim.is_down_permanently = True
             if victim.engine is not None:
@@ -680,7 +681,7 @@ class Faults:
 
     def heal(self) -> None:
         """End all faults, and restart the stopped peers, except possibly one."""
-        self._over = True
+        self._is_healed = True
         for kind, is_delivered in self._active:
             self.delivered[kind] += is_delivered()
         self._active.clear()
@@ -699,7 +700,7 @@ class Faults:
             disk.free_size = DISK_SIZE
             peer.paused_until = 0.0
             peer.clock.set_rate(1.0, cluster.now)
-            peer.clock.wall_step = 0.0
+            peer.clock.wall_offset = 0.0
             if peer.engine is None and not peer.is_down_permanently:
                 self._start_later(peer.id, 0.01)
             elif peer.engine is not None:

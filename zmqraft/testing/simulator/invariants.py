@@ -64,7 +64,7 @@ class Agreement:
         # The latest term and commit index of each peer.
         self._seen: dict[str, tuple[int, int]] = {}
 
-    def restarted(self, peer_id: str) -> None:
+    def on_restart(self, peer_id: str) -> None:
         """Record a restart, after which the commit index may regress, but the term may not."""
         self._seen[peer_id] = (self._seen.get(peer_id, (0, 0))[0], 0)
 
@@ -85,31 +85,31 @@ class Agreement:
                 raise Violation("election safety", f"{other} and {peer_id} both lead in term {term}")
         return seen[1]
 
-    def check_committed(self, peer_id: str, index: int, found: Fingerprint) -> bool:
+    def check_committed(self, peer_id: str, index: int, entry: Fingerprint) -> bool:
         """Check state machine safety for a committed entry. Return whether no peer had committed it before."""
         if index <= len(self.committed):
-            if self.committed[index - 1] != found:
+            if self.committed[index - 1] != entry:
                 raise Violation(
                     "committed",
-                    f"{peer_id} commits {found} at {index}, but another peer committed {self.committed[index - 1]}",
+                    f"{peer_id} commits {entry} at {index}, but another peer committed {self.committed[index - 1]}",
                 )
             return False
         if index > len(self.committed) + 1:
             raise Violation(
                 "committed", f"{peer_id} commits entry {index}, but the last committed entry is {len(self.committed)}"
             )
-        if found.kind is EntryType.STATE and self.indexes.setdefault(found.request_id, index) != index:
-            other = self.indexes[found.request_id]
-            raise Violation("duplicate update", f"update {found.request_id.hex()} is at {other} and at {index}")
-        self.committed.append(found)
+        if entry.kind is EntryType.STATE and self.indexes.setdefault(entry.request_id, index) != index:
+            other = self.indexes[entry.request_id]
+            raise Violation("duplicate update", f"update {entry.request_id.hex()} is at {other} and at {index}")
+        self.committed.append(entry)
         return True
 
-    def update_acknowledged(self, request_id: bytes, index: int) -> None:
+    def on_update_ack(self, request_id: bytes, index: int) -> None:
         """Check that an update is committed at its acknowledged index."""
-        where = self.indexes.get(request_id)
-        if where != index:
+        actual = self.indexes.get(request_id)
+        if actual != index:
             raise Violation(
-                "acknowledged", f"update {request_id.hex()} is acknowledged at {index}, but committed at {where}"
+                "acknowledged", f"update {request_id.hex()} is acknowledged at {index}, but committed at {actual}"
             )
 
 
@@ -122,15 +122,17 @@ class _PeerModel:
     #: The indexes of the configurations in the log.
     configs: list[int] = field(default_factory=list)
     applied: int = 0
-    #: For a leader: its term, and the progress and match index of each follower.
-    leads_in: int | None = None
+    #: The last term in which the peer was leader.
+    leader_term: int | None = None
+    #: For a leader: the progress and match index of each follower.
     matches: dict[str, tuple[Progress, int]] = field(default_factory=dict)
     #: The votes by term.
     votes: dict[int, str] = field(default_factory=dict)
-    #: Whether the peer may vote, and its log before a disk wipe. Leaders may still count those entries.
+    #: Whether the peer may vote.
     is_admitted: bool = False
+    #: The log before the last disk wipe. Leaders may still count these entries.
     lost_log: list[Fingerprint] = field(default_factory=list)
-    #: The peers that have responded to it since its last disk wipe.
+    #: The peers that have responded to this peer since its last disk wipe.
     responders: set[str] = field(default_factory=set)
     #: The start time of the last iteration that changed the log.
     written_at: float | None = None
@@ -166,38 +168,39 @@ class Invariants(Agreement):
         # By index: the first peer to apply the entry, and its resulting state.
         self._states: dict[int, tuple[str, object]] = {}
         self.protocol = ProtocolInvariants()
-        #: The number of acknowledged updates, and their highest index.
+        #: The number of acknowledged updates.
         self.acknowledged = 0
+        #: The highest acknowledged index.
         self.acknowledged_until = 0
 
     # --- logs ---------------------------------------------------------------------------------------------------------
 
-    def log_opened(self, peer: SimulatedPeer) -> None:
+    def on_log_open(self, peer: SimulatedPeer) -> None:
         """Check that a restarted peer's log contains every entry that was durable."""
-        known = self._models.get(peer.id)
-        if known is None:
-            known = self._models[peer.id] = _PeerModel(self.logs.setdefault(peer.id, []))
-        log = known.log
+        model = self._models.get(peer.id)
+        if model is None:
+            model = self._models[peer.id] = _PeerModel(self.logs.setdefault(peer.id, []))
+        log = model.log
         before, first = list(log), peer.log.first_index
-        # The snapshot covers the entries before the first one.
+        # The snapshot covers the entries before the first index.
         log[:] = self.committed[: first - 1]
         if len(log) < first - 1:
             raise Violation(
                 "snapshot", f"the log of {peer.id} begins with {first}, but only {len(log)} entries are committed"
             )
-        known.configs = [at for at, found in enumerate(log, 1) if found.kind is EntryType.CONFIG]
+        model.configs = [i for i, entry in enumerate(log, 1) if entry.kind is EntryType.CONFIG]
         while len(log) < peer.log.last_index:
-            self.log_appended(peer, peer.log.read(len(log) + 1, peer.log.last_index, 1 << 30))
-        held, known.held = known.held, 0
+            self.on_append(peer, peer.log.read(len(log) + 1, peer.log.last_index, 1 << 30))
+        held, model.held = model.held, 0
         if len(log) < held or log[:held] != before[:held]:
             raise Violation(
                 "durability", f"{peer.id} lost or changed some of {held} durable entries; it has {len(log)}"
             )
-        known.applied = peer.log.snapshot.index
-        self.restarted(peer.id)
+        model.applied = peer.log.snapshot.index
+        self.on_restart(peer.id)
         self.configurations[peer.id] = peer.running.raft.configuration
 
-    def wiped(self, peer_id: str) -> None:
+    def on_wipe(self, peer_id: str) -> None:
         """Record that a stopped peer has lost its disk. Its earlier votes remain binding."""
         old = self._models[peer_id]
         self.logs[peer_id] = []
@@ -205,7 +208,7 @@ class Invariants(Agreement):
         self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
         self._seen.pop(peer_id, None)
 
-    def responded(self, peer_id: str, responder_id: str) -> None:
+    def on_response(self, peer_id: str, responder_id: str) -> None:
         """Record that a response has reached a peer."""
         self._models[peer_id].responders.add(responder_id)
 
@@ -213,11 +216,11 @@ class Invariants(Agreement):
         """Return whether a peer may vote, as of its latest iteration."""
         return peer_id in self._models and self._models[peer_id].is_admitted
 
-    def _check_admission(self, peer: SimulatedPeer, known: _PeerModel) -> None:
-        """Check that admitting a peer cannot break a vote or acknowledgment that others still rely on."""
+    def _check_admission(self, peer: SimulatedPeer, model: _PeerModel) -> None:
+        """Check that admitting a peer cannot break a vote or acknowledgment that other peers still rely on."""
         raft = peer.running.raft
         others = {other.id: other.running.raft for other in self._peers.values() if other.engine and other is not peer}
-        for term, candidate_id in known.votes.items():
+        for term, candidate_id in model.votes.items():
             candidate = others.get(candidate_id)
             if candidate is None or candidate.current_term != term or candidate.in_pre_vote:
                 continue
@@ -229,60 +232,60 @@ class Invariants(Agreement):
         if has_first_members and self._first_members not in ({}, raft.configuration.urls):
             raise Violation("admission", f"{peer.id} has the wrong initial members {sorted(raft.configuration.urls)}")
         # Such a candidate is rare, so also check that none could exist. This only works without membership changes.
-        has_recovered = raft.role is Role.FOLLOWER and known.lost_log and not self._joint
-        unconfirmed = raft.configuration.urls.keys() - {peer.id, *known.responders}
+        has_recovered = raft.role is Role.FOLLOWER and model.lost_log and not self._joint
+        unconfirmed = raft.configuration.urls.keys() - {peer.id, *model.responders}
         if has_recovered and unconfirmed and not peer.running.admission.record.founders:
             raise Violation("admission", f"{peer.id} is admitted without knowing the terms of {sorted(unconfirmed)}")
         # Leaders of earlier terms can no longer commit.
         logs = [
             self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term
         ]
-        index = len(known.log)
-        if any(log[index : index + 1] == known.lost_log[index : index + 1] != [] for log in (self.committed, *logs)):
+        index = len(model.log)
+        if any(log[index : index + 1] == model.lost_log[index : index + 1] != [] for log in (self.committed, *logs)):
             raise Violation("admission", f"{peer.id} is admitted without entry {index + 1}, which it had acknowledged")
 
-    def log_repaired(self, peer_id: str) -> None:
+    def on_repair(self, peer_id: str) -> None:
         """Record that repairing a stopped peer's log may have removed uncommitted entries."""
-        known = self._models[peer_id]
-        known.held = min(known.held, self._committed_prefix(known.log))
+        model = self._models[peer_id]
+        model.held = min(model.held, self._committed_prefix(model.log))
 
     def _committed_prefix(self, log: list[Fingerprint]) -> int:
         """Return the number of leading entries of a log that are committed."""
         return sum(itertools.takewhile(bool, map(operator.eq, log, self.committed)))
 
-    def log_appended(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+    def on_append(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         """Check log matching (Raft, §5.3): an index and a term identify an entry and its predecessor."""
-        known = self._models[peer.id]
-        log, known.written_at = known.log, peer.iteration_began
+        model = self._models[peer.id]
+        log, model.written_at = model.log, peer.iteration_start
         if batch.first_index != len(log) + 1:
             raise Violation("gap", f"{peer.id} appends entry {batch.first_index} after entry {len(log)}")
         previous = log[-1] if log else None
         index = first_new = batch.first_index
-        for found in fingerprints(batch):
-            if (index, found.term) in self._entries:
+        for entry in fingerprints(batch):
+            if (index, entry.term) in self._entries:
                 first_new = index + 1
-            other = self._entries.setdefault((index, found.term), (found, previous))
-            if other[0] != found or (other[1] != previous and index > 1):
-                raise Violation("log matching", f"{peer.id} has {found} at {index}, but another peer had {other[0]}")
-            if previous is not None and found.term < previous.term:
+            other = self._entries.setdefault((index, entry.term), (entry, previous))
+            if other[0] != entry or (other[1] != previous and index > 1):
+                raise Violation("log matching", f"{peer.id} has {entry} at {index}, but another peer had {other[0]}")
+            if previous is not None and entry.term < previous.term:
                 raise Violation("terms", f"the terms of {peer.id} decrease at {index}")
-            log.append(found)
-            previous = found
+            log.append(entry)
+            previous = entry
             index += 1
         for position in batch.config_positions():
-            at = batch.first_index + position
-            self._config_appended(peer, at, decode_json(batch.payload(position)), is_new=at >= first_new)
+            index = batch.first_index + position
+            self._check_config(peer, index, decode_json(batch.payload(position)), is_first=index >= first_new)
 
-    def _config_appended(self, peer: SimulatedPeer, index: int, value: object, *, is_new: bool) -> None:
-        """Check that the joint configuration is committed before the final one is appended (Raft, §6)."""
+    def _check_config(self, peer: SimulatedPeer, index: int, value: object, *, is_first: bool) -> None:
+        """Check that the joint configuration is committed before the final configuration is appended (Raft, §6)."""
         log, configs = self._models[peer.id].log, self._models[peer.id].configs
         if isinstance(value, dict):
             self._joint[log[index - 1]] = (joint := ClusterConfiguration.from_value(value)).removed
-            if is_new and log[index - 1].request_id not in self.requested_changes:
+            if is_first and log[index - 1].request_id not in self.requested_changes:
                 removed = {peer_id for entry in log for peer_id in self._joint.get(entry, ())}
                 if unwanted := removed & (dict(joint.peers).keys() ^ dict(joint.old or ()).keys()):
                     raise Violation("promotion", f"{peer.id} removes or re-adds {sorted(unwanted)} without a request")
-        elif is_new and configs and log[configs[-1] - 1] in self._joint:
+        elif is_first and configs and log[configs[-1] - 1] in self._joint:
             committed = max(len(self.committed), peer.running.raft.commit_index)
             if configs[-1] > committed:
                 raise Violation(
@@ -290,14 +293,14 @@ class Invariants(Agreement):
                 )
         configs.append(index)
 
-    def log_truncated(self, peer: SimulatedPeer, index: int) -> None:
+    def on_truncate(self, peer: SimulatedPeer, index: int) -> None:
         """Check that a follower never truncates a committed entry (Raft, §5.4).
 
         The exception is a follower that has not seen the term of the commit yet. It may still follow a stale leader,
         which can lack the entry.
         """
-        known, committed = self._models[peer.id], self.committed
-        log, known.written_at = known.log, peer.iteration_began
+        model, committed = self._models[peer.id], self.committed
+        log, model.written_at = model.log, peer.iteration_start
         term = peer.running.raft.current_term
         is_committed = index < min(len(log), len(committed)) and log[index] == committed[index]
         if is_committed and self._commit_terms[index] <= term:
@@ -305,13 +308,13 @@ class Invariants(Agreement):
                 "truncation", f"{peer.id} truncates its log after {index}, but entry {index + 1} is committed"
             )
         del log[index:]
-        known.configs = [at for at in known.configs if at <= index]
+        model.configs = [i for i in model.configs if i <= index]
 
-    def log_replaced(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
+    def before_install(self, peer: SimulatedPeer, snapshot: SnapshotBase) -> None:
         """Check that an installed snapshot is committed, and that a matching log keeps its suffix."""
-        known, index = self._models[peer.id], snapshot.index
-        log, known.written_at = known.log, peer.iteration_began
-        known.replacing = self._committed_prefix(log)
+        model, index = self._models[peer.id], snapshot.index
+        log, model.written_at = model.log, peer.iteration_start
+        model.replacing = self._committed_prefix(log)
         if index > len(self.committed) or self.committed[index - 1].term != snapshot.term:
             raise Violation(
                 "snapshot", f"{peer.id} installs a snapshot that is not committed (index {index}, term {snapshot.term})"
@@ -322,36 +325,36 @@ class Invariants(Agreement):
             log[:] = self.committed[:index]
         else:
             log[:index] = self.committed[:index]
-        known.configs = [at for at, found in enumerate(log, 1) if found.kind is EntryType.CONFIG]
+        model.configs = [i for i, entry in enumerate(log, 1) if entry.kind is EntryType.CONFIG]
 
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def check(self, peer: SimulatedPeer) -> None:
         """Check a peer after an iteration."""
-        known, raft = self._models[peer.id], peer.running.raft
-        known.replacing = None
-        if raft.is_admitted and not known.is_admitted:
-            self._check_admission(peer, known)
-        known.is_admitted = raft.is_admitted
+        model, raft = self._models[peer.id], peer.running.raft
+        model.replacing = None
+        if raft.is_admitted and not model.is_admitted:
+            self._check_admission(peer, model)
+        model.is_admitted = raft.is_admitted
         before = self.check_state(peer.id, peer.running)
         if raft.commit_index > before:
-            self._committed(peer, before, raft.commit_index)
+            self._check_commit(peer, before, raft.commit_index)
             self._check_own_term(peer)
         self.configurations[peer.id] = raft.configuration
-        last = known.configs[-1] if known.configs else 0
+        last = model.configs[-1] if model.configs else 0
         index = raft.configurations.current_index
         # A snapshot from zmq-raft, or one fetched with RequestEntries, has no configuration. A learner then keeps
         # reading the log, and a member relies on the leader.
         is_known = index > 0 and raft.is_configuration_known and raft.role is not Role.LEARNER
-        if is_known and last != index and raft.log.last_index == len(known.log):
+        if is_known and last != index and raft.log.last_index == len(model.log):
             raise Violation(
                 "configuration", f"{peer.id} uses the configuration at {index}, but its latest is at {last}"
             )
         if raft.role is Role.LEADER:
-            self._check_leader(peer, known)
-        self.protocol.iteration_finished(peer)
+            self._check_leader(peer, model)
+        self.protocol.after_iteration(peer)
 
-    def _committed(self, peer: SimulatedPeer, before: int, until: int) -> None:
+    def _check_commit(self, peer: SimulatedPeer, before: int, until: int) -> None:
         """Check that all peers commit the same entries, and that these are durable on a quorum."""
         log = self._models[peer.id].log
         for index in range(before + 1, until + 1):
@@ -359,10 +362,10 @@ class Invariants(Agreement):
                 self._check_quorum(peer, index, log[index - 1])
                 self._commit_terms.append(peer.running.raft.current_term)
 
-    def _check_quorum(self, peer: SimulatedPeer, index: int, found: Fingerprint) -> None:
+    def _check_quorum(self, peer: SimulatedPeer, index: int, entry: Fingerprint) -> None:
         """Check that a newly committed entry is durable on a majority of each voter set."""
-        holders = {peer_id for peer_id in self._peers if self._holds(peer_id, index, found)}
-        holders |= {peer_id for peer_id, known in self._models.items() if known.lost_log[index - 1 : index] == [found]}
+        holders = {peer_id for peer_id in self._peers if self._holds(peer_id, index, entry)}
+        holders |= {peer_id for peer_id, model in self._models.items() if model.lost_log[index - 1 : index] == [entry]}
         configuration = peer.running.raft.configuration
         # The next configuration may have been appended in the same iteration, after the commit.
         before = self.configurations.get(peer.id, configuration)
@@ -373,69 +376,69 @@ class Invariants(Agreement):
             )
 
     def holds(self, peer_id: str, index: int) -> bool:
-        """Return whether a peer has all committed entries up to ``index``, and the last one is durable."""
+        """Return whether a peer has all committed entries up to ``index``, and that entry is durable."""
         if not 0 < index <= len(self.committed) or self.logs[peer_id][:index] != self.committed[:index]:
             return False
         return self._holds(peer_id, index, self.committed[index - 1])
 
-    def _holds(self, peer_id: str, index: int, found: Fingerprint) -> bool:
+    def _holds(self, peer_id: str, index: int, entry: Fingerprint) -> bool:
         log = self.logs.get(peer_id, [])
-        if len(log) < index or log[index - 1] != found:
+        if len(log) < index or log[index - 1] != entry:
             return False
         peer = self._peers[peer_id]
         if peer.engine is None:
             return index <= self._models[peer_id].held
         return index <= peer.log.snapshot.index or self._is_durable(peer, index)
 
-    def _is_durable(self, peer: SimulatedPeer, what: int | str) -> bool:
+    def _is_durable(self, peer: SimulatedPeer, target: int | str) -> bool:
         """Return whether an entry or a file is durable. The result is cached until the disk changes."""
-        known, at = self._models[peer.id], (peer.disk, peer.disk.changes)
-        if known.durable_at != at:
-            known.durable_at = at
-            known.durable.clear()
-        if what in known.durable:
+        model, disk_version = self._models[peer.id], (peer.disk, peer.disk.changes)
+        if model.durable_at != disk_version:
+            model.durable_at = disk_version
+            model.durable.clear()
+        if target in model.durable:
             return True
         disk, log = peer.disk, peer.log
-        is_durable = disk.is_durable(what) if isinstance(what, str) else log.entry_is_durable(disk, what)
+        is_durable = disk.is_durable(target) if isinstance(target, str) else log.entry_is_durable(disk, target)
         if is_durable:
-            known.durable.add(what)
+            model.durable.add(target)
         return is_durable
 
-    def stopping(self, peer: SimulatedPeer) -> None:
+    def before_stop(self, peer: SimulatedPeer) -> None:
         """Record which entries are durable before a process exits."""
-        known = self._models[peer.id]
-        held = len(known.log)
+        model = self._models[peer.id]
+        held = len(model.log)
         while held > peer.log.snapshot.index and not self._is_durable(peer, held):
             held -= 1
-        known.held = held if known.replacing is None else min(held, known.replacing)
-        known.replacing = None
+        model.held = held if model.replacing is None else min(held, model.replacing)
+        model.replacing = None
 
     def _check_own_term(self, peer: SimulatedPeer) -> None:
         """Check that a leader commits by counting replicas only for entries of its own term (Raft, §5.4.2)."""
-        raft, known = peer.running.raft, self._models[peer.id]
-        is_leading = raft.role is Role.LEADER and known.leads_in == raft.current_term
-        if is_leading and known.log[raft.commit_index - 1].term != raft.current_term:
+        raft, model = peer.running.raft, self._models[peer.id]
+        is_leading = raft.role is Role.LEADER and model.leader_term == raft.current_term
+        if is_leading and model.log[raft.commit_index - 1].term != raft.current_term:
             raise Violation(
                 "current-term commit",
-                f"{peer.id} commits {raft.commit_index}, which is not of its term {raft.current_term}",
+                f"{peer.id} commits {raft.commit_index}, whose term is not {raft.current_term}",
             )
 
-    def _check_leader(self, peer: SimulatedPeer, known: _PeerModel) -> None:
+    def _check_leader(self, peer: SimulatedPeer, model: _PeerModel) -> None:
         raft = peer.running.raft
         term = raft.current_term
-        since, sync_term = peer.sync_began
-        late_at = since + peer.settings.election_timeout_max / 1000 + raft.timeout_extension
-        is_late = peer.log.is_syncing and sync_term == term and peer.iteration_began >= late_at
+        start, sync_term = peer.sync_start
+        deadline = start + peer.settings.election_timeout_max / 1000 + raft.timeout_extension
+        is_late = peer.log.is_syncing and sync_term == term and peer.iteration_start >= deadline
         # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:
-            raise Violation("stalled disk", f"{peer.id} is still leader, although its disk has stalled since {since}")
-        if len(known.log) > raft.commit_index + UNCOMMITTED_MAX:
+            raise Violation("stalled disk", f"{peer.id} is still leader, although its disk has stalled since {start}")
+        if len(model.log) > raft.commit_index + UNCOMMITTED_MAX:
             self._check_bound(peer)
-        if known.leads_in != term:
+        if model.leader_term != term:
             self._first_members = self._first_members or raft.configuration.urls
             self._check_completeness(peer)
-            known.leads_in, known.matches = term, {}
-        matches = known.matches
+            model.leader_term, model.matches = term, {}
+        matches = model.matches
         for follower, progress in raft.progress.items():
             # A peer that was removed and added again has a new `Progress`.
             before, match = matches.get(follower, (progress, 0))
@@ -449,7 +452,7 @@ class Invariants(Agreement):
         """Check that a leader bounds its uncommitted updates, even without a quorum."""
         raft = peer.running.raft
         uncommitted = self.logs[peer.id][raft.commit_index :]
-        count = sum(found.term == raft.current_term and found.kind is EntryType.STATE for found in uncommitted)
+        count = sum(entry.term == raft.current_term and entry.kind is EntryType.STATE for entry in uncommitted)
         if count > UNCOMMITTED_MAX:
             raise Violation("bound", f"{peer.id} has accepted {count} uncommitted updates")
 
@@ -462,10 +465,10 @@ class Invariants(Agreement):
         if log[:count] != self.committed[:count]:
             raise Violation("leader completeness", f"{peer.id} leads in term {term} without all of {count} entries")
 
-    def applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+    def on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         """Check that a peer applies committed entries in order, exactly once."""
-        known = self._models[peer.id]
-        last = known.applied
+        model = self._models[peer.id]
+        last = model.applied
         if batch.first_index != last + 1:
             raise Violation("apply order", f"{peer.id} applies entry {batch.first_index} after entry {last}")
         # The commit index may have advanced in this iteration.
@@ -473,14 +476,14 @@ class Invariants(Agreement):
             self.check(peer)
         if fingerprints(batch) != self.committed[last : batch.last_index]:
             raise Violation("applied", f"{peer.id} applies entries after {last} that differ from the committed ones")
-        known.applied = batch.last_index
+        model.applied = batch.last_index
 
-    def restored(self, peer: SimulatedPeer, index: int) -> None:
+    def on_restore(self, peer: SimulatedPeer, index: int) -> None:
         """Check that restoring a snapshot does not roll the state machine back."""
-        known = self._models[peer.id]
-        if index < known.applied:
-            raise Violation("apply order", f"{peer.id} rolls back from entry {known.applied} to {index}")
-        known.applied = index
+        model = self._models[peer.id]
+        if index < model.applied:
+            raise Violation("apply order", f"{peer.id} rolls back from entry {model.applied} to {index}")
+        model.applied = index
 
     def check_replica_state(self, peer: SimulatedPeer, index: int, state: object) -> None:
         """Check that the state after an entry is the same on every peer."""
@@ -492,16 +495,16 @@ class Invariants(Agreement):
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    def vote_requested(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
+    def on_vote_request(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         """Check that a candidate has persisted its term and vote. A pre-vote needs neither."""
         if not Protocols.PRE_VOTE.decode_request(frames[1:])[6]:
             self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
 
-    def append_sent(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
+    def on_append_sent(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         """Check that a leader has persisted its term before it sends entries."""
         self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
 
-    def replied(
+    def on_reply(
         self, peer: SimulatedPeer, request: Sequence[bytes], reply: Sequence[bytes], *, is_repeated: bool
     ) -> None:
         """Check that the term, vote and match index in a response are durable. ``request`` starts with its type."""
@@ -511,11 +514,11 @@ class Invariants(Agreement):
             term, granted = Protocols.REQUEST_VOTE.decode_response(reply)
             self._check_vote_durable(peer, term, request[2].decode() if granted else None)
             is_pre_vote = bool(Protocols.PRE_VOTE.decode_request(request)[6])
-            self.protocol.vote_replied(peer, term, granted=granted, is_pre_vote=is_pre_vote)
+            self.protocol.on_vote_reply(peer, term, granted=granted, is_pre_vote=is_pre_vote)
         elif request[0] == constants.APPEND_ENTRIES:
             term, success, conflict, *_ = Protocols.APPEND_ENTRIES.decode_response(reply)
             self._check_vote_durable(peer, term, None)
-            self.protocol.append_replied(peer, request, reply, is_repeated=is_repeated)
+            self.protocol.on_append_reply(peer, request, reply, is_repeated=is_repeated)
             if isinstance(conflict, int) and not is_repeated:
                 self._check_hint(peer, decode_uint(request[4]), conflict)
             if success and term == peer.running.raft.current_term:
@@ -542,7 +545,7 @@ class Invariants(Agreement):
         """
         log, before = self.logs[peer.id], conflict - 1
         if (
-            self._models[peer.id].written_at == peer.iteration_began
+            self._models[peer.id].written_at == peer.iteration_start
             or not peer.running.raft.commit_index < before < previous
         ):
             return
@@ -564,16 +567,16 @@ class Invariants(Agreement):
             if other != vote:
                 raise Violation("double vote", f"{peer.id} votes for {other} and for {vote} in term {term}")
 
-    def update_acknowledged(self, request_id: bytes, index: int) -> None:
+    def on_update_ack(self, request_id: bytes, index: int) -> None:
         """Check an acknowledgment as `Agreement` does, and count it."""
-        super().update_acknowledged(request_id, index)
+        super().on_update_ack(request_id, index)
         self.acknowledged += 1
         self.acknowledged_until = max(self.acknowledged_until, index)
 
-    def change_acknowledged(self, index: int) -> None:
+    def on_change_ack(self, index: int) -> None:
         """Check that the final configuration of an acknowledged membership change is committed."""
-        since = self.committed[index - 1 :]
-        if not any(found.kind is EntryType.CONFIG and found not in self._joint for found in since):
+        suffix = self.committed[index - 1 :]
+        if not any(entry.kind is EntryType.CONFIG and entry not in self._joint for entry in suffix):
             raise Violation("change", f"the change at {index} is acknowledged, but not complete")
 
     def check_read_index(self, peer_id: str, last: int, acknowledged_until: int) -> None:
@@ -583,7 +586,7 @@ class Invariants(Agreement):
                 "stale read", f"{peer_id} returns read index {last}, but {acknowledged_until} was acknowledged before"
             )
 
-    def entries_read(self, peer_id: str, batch: EntryBatch) -> None:
+    def on_read(self, peer_id: str, batch: EntryBatch) -> None:
         """Check that clients read only committed entries."""
         if len(batch) and fingerprints(batch) != self.committed[batch.first_index - 1 : batch.last_index]:
             raise Violation("read", f"{peer_id} returns entries that differ from the committed ones")

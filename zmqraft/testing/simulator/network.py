@@ -2,7 +2,7 @@
 
 An endpoint is a process id, or "id/number" if a process has several connections to the same peer. A connection delivers
 messages in order. When it breaks, the most recent messages in both directions are lost. The next connection has a new
-identity, and may overtake unread messages of the old one. There is no other reordering.
+identity, and may overtake unread messages of the old one. Messages are not otherwise reordered.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ class _Connection:
     """One connection of a link. After it breaks, only the first ``limit`` messages arrive."""
 
     number: int
-    #: The routing identity, and the process that owns the ROUTER. Both are set by the first message.
+    #: The routing identity, set by the first message.
     identity: bytes = b""
+    #: The process that owns the ROUTER, set by the first message.
     receiver: str = ""
     #: Whether all messages are dropped without either end noticing.
     is_half_open: bool = False
@@ -59,7 +60,7 @@ class Network:
     Args:
         random: The source of all random choices.
         clock: Returns the virtual time.
-        at: Schedules an action.
+        call_at: Schedules an action at a virtual time.
         on_request: Called as ``on_request(target, [identity, *frames])``.
         on_reply: Called as ``on_reply(source, target, frames)``.
     """
@@ -68,37 +69,39 @@ class Network:
         self,
         random: Random,
         clock: Callable[[], float],
-        at: Callable[[float, Callable[[], None]], None],
+        call_at: Callable[[float, Callable[[], None]], None],
         on_request: Callable[[str, Frames], None],
         on_reply: Callable[[str, str, Frames], None],
     ) -> None:
         self._random = random
         self._clock = clock
-        self._at = at
+        self._call_at = call_at
         self._on_request = on_request
         self._on_reply = on_reply
         self._links: dict[tuple[str, str], Link] = {}
         self._link_by_identity: dict[bytes, Link] = {}
         # The next wake-up time of each receiver.
         self._wakes_at: dict[str, float] = {}
-        #: The latency of a message, in seconds.
+        #: The range of message latencies, in seconds.
         self.delay_min = 0.0005
         self.delay_max = 0.001
-        #: The probabilities that a request breaks its connection, that a response is dropped, and that a request is
-        #: duplicated.
+        #: The probability that a request breaks its connection.
         self.loss = 0.0
+        #: The probability that a response is dropped.
         self.reply_loss = 0.0
+        #: The probability that a request is duplicated.
         self.duplicates = 0.0
         #: Extra latency in seconds, by directed link (from, to).
         self.slow: dict[tuple[str, str], float] = {}
         #: The directed links (from, to) that are partitioned.
         self.cut: set[tuple[str, str]] = set()
-        #: How often each fault has affected a message.
+        #: The number of affected messages, by fault.
         self.counts: Counter[str] = Counter()
         #: The actual destination of new connections, by (source, target), as with a stale DNS record.
         self.misrouted: dict[tuple[str, str], str] = {}
-        #: Bandwidth limits in bytes per second, and the bytes sent under them, by process.
+        #: Bandwidth limits in bytes per second, by process.
         self.bandwidth: dict[str, float] = {}
+        #: The bytes sent under a bandwidth limit, by process.
         self.sent_sizes: Counter[str] = Counter()
         self._busy_until: dict[str, dict[bytes, float]] = {}
         #: Returns the routing identity for a new connection from a source to a target, or None to generate one.
@@ -125,7 +128,7 @@ class Network:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, source: str, target: str, frames: Frames, *, keep: bool = True) -> None:
-        """Send a request. Unless ``keep`` is set, drop it if one was sent at this instant, as with an HWM of 1."""
+        """Send a request. Without ``keep``, only the first request per instant is sent, as with an HWM of 1."""
         link = self.link(source, target)
         if link.sent_at == self._clock() and not keep:
             return
@@ -157,37 +160,37 @@ class Network:
         self._deliver(link, True, frames, link.connection)
 
     def _deliver(self, link: Link, is_reply: bool, frames: Frames, connection: _Connection) -> None:
-        way = (connection.receiver, link.host) if is_reply else (link.host, connection.receiver)
+        direction = (connection.receiver, link.host) if is_reply else (link.host, connection.receiver)
         if connection.is_half_open:
             return
-        if way in self.cut or (link.stalled and any(item[0] is is_reply for item in link.stalled)):
+        if direction in self.cut or (link.stalled and any(item[0] is is_reply for item in link.stalled)):
             self.counts["stalled"] += 1
             link.stalled.append((is_reply, frames, connection))
             return
-        delay = self._random.uniform(self.delay_min, self.delay_max) + self.slow.get(way, 0.0)
+        delay = self._random.uniform(self.delay_min, self.delay_max) + self.slow.get(direction, 0.0)
         if delay > 0.01:
             self.counts["delayed"] += 1
-        at = self._transmit(way[0], connection, frames) + delay
+        arrival = self._transmit(direction[0], connection, frames) + delay
         if is_reply:
-            at = connection.reply_at = max(self._wake_up_time(link.source, at), connection.reply_at)
+            arrival = connection.reply_at = max(self._wake_up_time(link.source, arrival), connection.reply_at)
 
-            def reply_arrives() -> None:
+            def deliver_reply() -> None:
                 if link.connection is connection:
                     self._on_reply(link.source, link.target, frames)
 
-            self._at(at, reply_arrives)
+            self._call_at(arrival, deliver_reply)
             return
-        at = connection.request_at = max(self._wake_up_time(connection.receiver, at), connection.request_at)
+        arrival = connection.request_at = max(self._wake_up_time(connection.receiver, arrival), connection.request_at)
         connection.sent += 1
         number = connection.sent
 
-        def arrives() -> None:
+        def deliver_request() -> None:
             if connection.limit is not None and number > connection.limit:
                 return
             connection.arrived = number
             self._on_request(connection.receiver, [connection.identity, *frames])
 
-        self._at(at, arrives)
+        self._call_at(arrival, deliver_request)
 
     def _transmit(self, sender: str, connection: _Connection, frames: Frames) -> float:
         """Return when transmission of a message ends. A process's busy connections share its bandwidth."""
@@ -196,17 +199,19 @@ class Network:
             return now
         size = sum(map(len, frames))
         self.sent_sizes[sender] += size
-        busy = self._busy_until[sender] = {key: at for key, at in self._busy_until.get(sender, {}).items() if at > now}
-        begins, seconds = busy.pop(connection.identity, now), size / self.bandwidth[sender]
-        shared = sum(min(max(at - begins, 0.0), seconds) for at in busy.values())
-        busy[connection.identity] = begins + seconds + shared
+        busy = self._busy_until[sender] = {
+            key: end for key, end in self._busy_until.get(sender, {}).items() if end > now
+        }
+        start, seconds = busy.pop(connection.identity, now), size / self.bandwidth[sender]
+        shared = sum(min(max(end - start, 0.0), seconds) for end in busy.values())
+        busy[connection.identity] = start + seconds + shared
         return busy[connection.identity]
 
-    def _wake_up_time(self, receiver: str, at: float) -> float:
-        """Return when the receiver wakes up for a message that arrives at ``at``."""
+    def _wake_up_time(self, receiver: str, arrival: float) -> float:
+        """Return when the receiver wakes up for a message that arrives at time ``arrival``."""
         wakes_at = self._wakes_at.get(receiver, -1.0)
-        if not at <= wakes_at <= at + _WAKE_UP_S:
-            wakes_at = self._wakes_at[receiver] = at + _WAKE_UP_S
+        if not arrival <= wakes_at <= arrival + _WAKE_UP_S:
+            wakes_at = self._wakes_at[receiver] = arrival + _WAKE_UP_S
         return wakes_at
 
     # --- connections --------------------------------------------------------------------------------------------------
@@ -216,14 +221,14 @@ class Network:
         self.close(source, target)
         self.on_break(source, target)
 
-    def forget(self, process_id: str, noticed_after: float | None) -> None:
-        """Make a process's connections half-open. They break after ``noticed_after`` seconds, unless it is None."""
+    def make_half_open(self, process_id: str, detection_delay: float | None) -> None:
+        """Make a process's connections half-open. They break after ``detection_delay`` seconds, if given."""
         for link in self._links.values():
             connection = link.connection
             if process_id in (link.host, connection.receiver or link.target):
                 connection.is_half_open = True
-                if noticed_after is not None:
-                    self._at(self._clock() + noticed_after, partial(self._expire, link, connection))
+                if detection_delay is not None:
+                    self._call_at(self._clock() + detection_delay, partial(self._expire, link, connection))
 
     def _expire(self, link: Link, connection: _Connection) -> None:
         if link.connection is connection:

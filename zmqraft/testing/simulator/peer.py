@@ -36,14 +36,14 @@ from zmqraft.testing.simulator.runner import ClientNetwork, SimulatedConnection
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
 
-#: Small files, so that each run fills several of them.
+#: The preallocation size in bytes. It is small, so that each run fills several files.
 _ALLOCATION_SIZE = 8192
-#: More iterations than this at the same virtual time count as a busy loop.
+#: The maximum number of iterations without virtual time advancing (busy-loop detection).
 _SPIN_ITERATIONS_MAX = 100
 
 
 class SimulatedLog(FileLog):
-    """A `FileLog` with change callbacks. ``on_install`` runs before the change, and the others after it."""
+    """A `FileLog` with callbacks that run after an append or a truncation, and before a snapshot installation."""
 
     on_append: Callable[[EntryBatch], None] = staticmethod(lambda batch: None)
     on_truncate: Callable[[int], None] = staticmethod(lambda index: None)
@@ -102,7 +102,7 @@ class SimulatedLog(FileLog):
         return file.slot_ranges(index)
 
     def entry_is_durable(self, disk: SimulatedDisk, index: int) -> bool:
-        """Return whether an entry after the snapshot is durable, including its offset and checksum."""
+        """Return whether an entry after the snapshot has durable data and offset. Its checksum is ignored."""
         location = self.locate(index)
         if location is None:
             return False
@@ -116,34 +116,36 @@ class Clock:
     """A peer's clocks. Both can drift, and the wall clock can also jump."""
 
     rate: float = 1.0
-    since: float = 0.0
-    base: float = 0.0
+    #: The virtual time of the last rate change.
+    virtual_base: float = 0.0
+    #: The monotonic time of the last rate change.
+    local_base: float = 0.0
     wall_start: float = 1_800_000_000.0
-    wall_step: float = 0.0
+    wall_offset: float = 0.0
 
-    def local(self, now: float) -> float:
+    def monotonic(self, now: float) -> float:
         """Return the peer's monotonic time."""
-        return self.base + (now - self.since) * self.rate
+        return self.local_base + (now - self.virtual_base) * self.rate
 
-    def when(self, local: float) -> float:
+    def to_virtual(self, local: float) -> float:
         """Convert a reading of the monotonic clock to virtual time."""
-        return self.since + (local - self.base) / self.rate
+        return self.virtual_base + (local - self.local_base) / self.rate
 
     def wall(self, now: float) -> float:
         """Return the peer's wall-clock time."""
-        return self.wall_start + self.local(now) + self.wall_step
+        return self.wall_start + self.monotonic(now) + self.wall_offset
 
     def delay(self, local: float, now: float) -> float:
         """Return the virtual seconds from ``now`` until the monotonic clock reaches ``local``."""
-        # Without the extra nanosecond, rounding could wake the caller early, over and over.
-        return 0.0 if self.local(now) >= local else max(self.when(local) - now, 0.0) + 1e-9
+        # Without the extra nanosecond, rounding could wake the caller early repeatedly.
+        return 0.0 if self.monotonic(now) >= local else max(self.to_virtual(local) - now, 0.0) + 1e-9
 
     def set_rate(self, rate: float, now: float) -> None:
         """Change the drift rate without making the clocks jump."""
-        self.base, self.since, self.rate = self.local(now), now, rate
+        self.local_base, self.virtual_base, self.rate = self.monotonic(now), now, rate
 
 
-class PeerLink(Emitter):
+class SimulatedHandle(Emitter):
     """The stand-in for `ZmqRaft` that state machines and replicated objects receive."""
 
     error = None
@@ -185,7 +187,7 @@ class PeerLink(Emitter):
     def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
         def propose() -> None:
             batch, peer = [*updates], self._peer
-            self._cluster.proposed(peer, (request_id for request_id, _ in batch))
+            self._cluster.on_propose(peer, (request_id for request_id, _ in batch))
             peer.running.receive_local_updates(batch, peer.now(), peer.wall_seconds())
 
         self.call_soon(propose)
@@ -250,13 +252,13 @@ class SimulatedPeer:
         self.is_down_permanently = False
         #: The peer is suspended until this time, as if by SIGSTOP.
         self.paused_until = 0.0
-        #: The monotonic time and the term at the start of the latest iteration.
-        self.iteration_began = 0.0
-        self.iteration_term = 0
+        #: The monotonic time, term and commit index at the start of the latest iteration.
+        self.iteration_start = 0.0
+        self.iteration_term = self.iteration_commit = 0
         #: The monotonic time and the term at the start of the latest background sync.
-        self.sync_began = (0.0, 0)
-        #: The last index of that sync, and the commit index at the start of the latest iteration.
-        self.sync_index = self.iteration_commit = 0
+        self.sync_start = (0.0, 0)
+        #: The last index covered by the latest background sync.
+        self.sync_index = 0
         #: The largest timeout extension for slow disks since the process started, in seconds.
         self.timeout_extension = 0.0
         #: The number of iterations that blocked on the disk.
@@ -273,7 +275,7 @@ class SimulatedPeer:
         self._random = random
         self._apply_size_max = 0 if single_entry_batches else APPLY_SIZE_MAX
         self._loop: HostLoop
-        self._link: PeerLink
+        self._link: SimulatedHandle
         self._applier: Applier
         # The URLs of the open DEALER sockets, by peer id.
         self._links: dict[str, str] = {}
@@ -285,7 +287,7 @@ class SimulatedPeer:
 
     @property
     def running(self) -> Engine:
-        """The engine of a peer that must be running."""
+        """The engine. Raises AssertionError if the peer is stopped."""
         if self.engine is None:
             raise AssertionError(f"peer {self.id} is not running")
         return self.engine
@@ -321,7 +323,7 @@ class SimulatedPeer:
         self.compactor = Compactor(self.settings, engine, self.log)
         self.compactor.attach(self)
         self._loop = HostLoop(engine, self, apply_size_max=self._apply_size_max)
-        self._link = PeerLink(self, self._cluster)
+        self._link = SimulatedHandle(self, self._cluster)
         machine.start(self._link)
         self.schedule(self._cluster.now)
 
@@ -341,9 +343,9 @@ class SimulatedPeer:
         )
         if not isinstance(log, SimulatedLog):
             raise TypeError(f"expected a SimulatedLog, not {type(log).__name__}")
-        log.on_append = partial(self._cluster.log_appended, self)
-        log.on_truncate = partial(self._cluster.log_truncated, self)
-        log.on_install = partial(self._cluster.log_replaced, self)
+        log.on_append = partial(self._cluster.on_append, self)
+        log.on_truncate = partial(self._cluster.on_truncate, self)
+        log.on_install = partial(self._cluster.before_install, self)
         self.log = log
 
     def stop(self) -> None:
@@ -389,32 +391,32 @@ class SimulatedPeer:
             if self.paused_until > self._cluster.now:
                 self.schedule(self.paused_until)
             else:
-                self.guard(self.run_iteration)
+                self.run_step(self.run_iteration)
 
-        self._cluster.at(when, iterate)
+        self._cluster.call_at(when, iterate)
 
-    def later(self, delay: float, step: Callable[[], None]) -> None:
+    def call_later(self, delay: float, step: Callable[[], None]) -> None:
         """Run a step in the peer's thread after a delay. A restart cancels it."""
-        self._later(delay, partial(self.guard, step))
+        self._defer(delay, partial(self.run_step, step))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         """Run a step in another thread at the monotonic time ``when``. A restart cancels it."""
-        self._later(self.clock.delay(when, self._cluster.now), step)
+        self._defer(self.clock.delay(when, self._cluster.now), step)
 
-    def _later(self, delay: float, step: Callable[[], None]) -> None:
+    def _defer(self, delay: float, step: Callable[[], None]) -> None:
         incarnation = self.incarnation
 
         def run() -> None:
             if self.incarnation != incarnation:
                 return
             if self.paused_until > self._cluster.now:
-                self._cluster.at(self.paused_until, run)
+                self._cluster.call_at(self.paused_until, run)
             else:
                 step()
 
-        self._cluster.at(self._cluster.now + delay, run)
+        self._cluster.call_at(self._cluster.now + delay, run)
 
-    def guard(self, step: Callable[[], None]) -> None:
+    def run_step(self, step: Callable[[], None]) -> None:
         """Run a step in the peer's thread, and stop the peer if it fails."""
         self.disk.wall_seconds = self.wall_seconds()
         try:
@@ -422,25 +424,25 @@ class SimulatedPeer:
         except (PowerCut, ZmqRaftError) as failure:
             self.failure = None if isinstance(failure, PowerCut) else failure
             self.stop()
-            self._cluster.ended(self, failure)
+            self._cluster.on_crash(self, failure)
         else:
-            self._cluster.iteration_finished(self)
+            self._cluster.after_iteration(self)
 
     def run_iteration(self) -> None:
         """Run an iteration if there is work. With a slow disk, it finishes in a later event."""
         raft, changes = self.running.raft, self.disk.changes
-        self.iteration_began = self.now()
+        self.iteration_start = self.now()
         self.iteration_term, self.iteration_commit = raft.current_term, raft.commit_index
         if not self._loop.begin():
             self._schedule_next()
             return
         self.in_iteration = True
-        has_stored = self.disk.changes > changes or raft.synced_index < raft.log.last_index
-        if self.disk.sync_s and has_stored and not self.running.writer.syncs_in_background:
+        has_written = self.disk.changes > changes or raft.synced_index < raft.log.last_index
+        if self.disk.sync_s and has_written and not self.running.writer.syncs_in_background:
             self.slow_iterations += 1
             # The thread blocks on the disk while messages queue up. For background syncs, `sync` adds the latency
             # instead.
-            self.later(self.disk.sync_s, self._finish_iteration)
+            self.call_later(self.disk.sync_s, self._finish_iteration)
         else:
             self._finish_iteration()
 
@@ -456,9 +458,9 @@ class SimulatedPeer:
         now, deadline = self.now(), self._loop.deadline
         is_due = deadline <= now or bool(self.inbox or self._calls)
         self._check_spin(is_due)
-        when = self._cluster.now if is_due else max(self.clock.when(deadline), self._cluster.now)
+        when = self._cluster.now if is_due else max(self.clock.to_virtual(deadline), self._cluster.now)
         # Rounding could otherwise schedule the iteration just before the deadline.
-        self.schedule(when if is_due or self.clock.local(when) >= deadline else when + 1e-9)
+        self.schedule(when if is_due or self.clock.monotonic(when) >= deadline else when + 1e-9)
 
     def _check_spin(self, is_due: bool) -> None:
         """Raise AssertionError if the peer is in a busy loop."""
@@ -469,10 +471,10 @@ class SimulatedPeer:
         if self._spin_iterations > _SPIN_ITERATIONS_MAX:
             raise AssertionError(f"peer {self.id} is in a busy loop at time {self._cluster.now}")
 
-    # --- the host of the loop (`Host`) --------------------------------------------------------------------------------
+    # --- `Host` implementation ----------------------------------------------------------------------------------------
 
     def now(self) -> float:
-        return self.clock.local(self._cluster.now)
+        return self.clock.monotonic(self._cluster.now)
 
     def wall_seconds(self) -> float:
         return self.clock.wall(self._cluster.now)
@@ -499,9 +501,9 @@ class SimulatedPeer:
             self._cluster.reply(self, frames)
 
     def sync(self, sync: BackgroundSync) -> None:
-        self.sync_began, self.sync_index = (sync.started_at, self.running.raft.current_term), sync.last_index
+        self.sync_start, self.sync_index = (sync.started_at, self.running.raft.current_term), sync.last_index
         self.slow_iterations += self.disk.sync_s > 0
-        self.later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
+        self.call_later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
 
     def finish_sync(self, sync: BackgroundSync) -> None:
         """Complete a background sync."""
@@ -510,12 +512,12 @@ class SimulatedPeer:
 
     def apply(self, batch: EntryBatch, term: int) -> None:
         self._applier.submit(batch, term)
-        self._cluster.applied(self, batch)
+        self._cluster.on_apply(self, batch)
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self._applier.restore(snapshot)
         self.compactor.on_snapshot_installed()
-        self._cluster.restored(self, snapshot.index)
+        self._cluster.on_restore(self, snapshot.index)
 
     def on_changes(self, changes: Changes) -> None:
         raft, urls = self.running.raft, self.running.link_urls
@@ -532,21 +534,21 @@ class SimulatedPeer:
         if changes.links:
             for peer_id, url in self._links.items():
                 if urls.get(peer_id) != url:
-                    self._cluster.link_closed(self, peer_id)
+                    self._cluster.on_link_close(self, peer_id)
             self._links = urls
 
     def tick(self, now: float) -> float:
         if self.log.needs_preallocation:
-            self._cluster.preparing(self)
+            self._cluster.before_preallocate(self)
             self.log.preallocate()
         self.transfers.tick(now)
         machine_deadline = self.machine.tick(now)
         return min(math.inf if machine_deadline is None else machine_deadline, self.compactor.tick(now))
 
-    # --- for the compactor (`CompactionHost`) -------------------------------------------------------------------------
+    # --- `CompactionHost` implementation ------------------------------------------------------------------------------
 
     def take_view(self, on_view: ViewHandler) -> None:
-        """Take the view immediately: batches are applied inline, so none is in progress."""
+        """Capture the state for a snapshot immediately: batches are applied inline, so none is in progress."""
         self._applier.take_view(on_view)
 
     def in_background(
@@ -563,7 +565,7 @@ class SimulatedPeer:
             else:
                 self.call_soon(lambda: on_done(result))
 
-        self.later(0.002, run)
+        self.call_later(0.002, run)
 
     def compacted(self, index: int) -> None:
         """Do nothing: simulated peers have no compaction listeners."""

@@ -34,16 +34,18 @@ class ProtocolInvariants:
         # The time, incarnation and term of each peer's last leader contact.
         self._leader_contact: dict[str, tuple[float, int, int]] = {}
         # The time, role and incarnation at which each peer's election timer was last reset.
-        self._waiting: dict[str, tuple[float, Role, int]] = defaultdict(lambda: (0.0, Role.LEARNER, 0))
-        # Remaining iterations in which a leader message other than AppendEntries may affect a peer, and in which the
-        # peer is exempt from leader stickiness. Both start at 2, because an iteration may already be in progress.
+        self._timer_resets: dict[str, tuple[float, Role, int]] = defaultdict(lambda: (0.0, Role.LEARNER, 0))
+        # The remaining iterations in which a leader message other than AppendEntries may affect a peer. Grace periods
+        # start at 2, because an iteration may already be in progress.
         self._message_grace: dict[str, int] = defaultdict(int)
+        # The remaining iterations in which a peer is exempt from leader stickiness.
         self._stickiness_grace: dict[str, int] = defaultdict(int)
-        # The start times of the iteration in which a peer last responded to a pre-vote, and of its latest iteration.
+        # The start time of the iteration in which each peer last responded to a pre-vote.
         self._pre_vote_at: dict[str, float] = {}
+        # The start time of each peer's latest iteration.
         self._last_iteration_at: dict[str, float] = {}
 
-    def leader_message_received(self, peer_id: str, message_type: bytes) -> None:
+    def on_leader_message(self, peer_id: str, message_type: bytes) -> None:
         """Record a leader message other than AppendEntries, whose effect on the peer is unknown."""
         self._message_grace[peer_id] = 2
         if message_type != constants.COMMIT_NOTICE:
@@ -51,7 +53,7 @@ class ProtocolInvariants:
             self._leader_contact.pop(peer_id, None)
             self._stickiness_grace[peer_id] = 2
 
-    def iteration_finished(self, peer: SimulatedPeer) -> None:
+    def after_iteration(self, peer: SimulatedPeer) -> None:
         """Check that a follower campaigns in time unless it has leader contact or grants a vote (Raft, §5.2)."""
         raft, in_iteration = peer.running.raft, peer.in_iteration
         has_grace = self._message_grace[peer.id] > 0
@@ -59,23 +61,23 @@ class ProtocolInvariants:
             for remaining in (self._message_grace, self._stickiness_grace):
                 if remaining[peer.id]:
                     remaining[peer.id] -= 1
-        since, role, incarnation = self._waiting[peer.id]
+        reset_at, role, incarnation = self._timer_resets[peer.id]
         # A pre-vote can make a peer campaign, and a vote request with a higher term can make it a follower again in the
         # same iteration. It was then a candidate, although no role change was visible.
         has_campaigned = (
-            self._pre_vote_at.get(peer.id) == peer.iteration_began and peer.iteration_term < raft.current_term
+            self._pre_vote_at.get(peer.id) == peer.iteration_start and peer.iteration_term < raft.current_term
         )
         is_waiting = raft.role is role is Role.FOLLOWER and incarnation == peer.incarnation and not has_campaigned
         # After a stall, a peer waits for another election timeout.
         was_paused = (
-            peer.iteration_began - self._last_iteration_at.get(peer.id, 0.0) > peer.settings.election_timeout_max / 1000
+            peer.iteration_start - self._last_iteration_at.get(peer.id, 0.0) > peer.settings.election_timeout_max / 1000
         )
-        self._last_iteration_at[peer.id] = peer.iteration_began
+        self._last_iteration_at[peer.id] = peer.iteration_start
         if not (is_waiting and raft.is_configuration_known) or has_grace or was_paused:
-            self._waiting[peer.id] = (peer.iteration_began, raft.role, peer.incarnation)
-        elif not in_iteration and peer.iteration_began - since > self._campaign_timeout(peer):
+            self._timer_resets[peer.id] = (peer.iteration_start, raft.role, peer.incarnation)
+        elif not in_iteration and peer.iteration_start - reset_at > self._campaign_timeout(peer):
             raise Violation(
-                "missed election", f"{peer.id} has had no leader contact since {since}, but does not campaign"
+                "missed election", f"{peer.id} has had no leader contact since {reset_at}, but does not campaign"
             )
 
     @staticmethod
@@ -85,26 +87,26 @@ class ProtocolInvariants:
         return longest / 1000 + 3 * peer.timeout_extension + _EPSILON_S
 
     def _reset_timer(self, peer: SimulatedPeer) -> None:
-        self._waiting[peer.id] = (peer.iteration_began, peer.running.raft.role, peer.incarnation)
+        self._timer_resets[peer.id] = (peer.iteration_start, peer.running.raft.role, peer.incarnation)
 
-    def vote_replied(self, peer: SimulatedPeer, term: int, *, granted: bool, is_pre_vote: bool) -> None:
+    def on_vote_reply(self, peer: SimulatedPeer, term: int, *, granted: bool, is_pre_vote: bool) -> None:
         """Check that the response has the current term (Raft, §5.1), and check leader stickiness (§6)."""
         if term < peer.iteration_term:
             raise Violation("stale term", f"{peer.id} responds with term {term}, but was in term {peer.iteration_term}")
         contact_at, incarnation, contact_term = self._leader_contact.get(peer.id, (0.0, 0, 0))
-        since = peer.iteration_began - contact_at
-        is_recent = 0 < since < peer.settings.election_timeout_min / 1000 - _EPSILON_S
+        elapsed = peer.iteration_start - contact_at
+        is_recent = 0 < elapsed < peer.settings.election_timeout_min / 1000 - _EPSILON_S
         has_new_term = max(contact_term, peer.iteration_term) < term
         if incarnation == peer.incarnation and has_new_term and is_recent:
             raise Violation(
-                "leader stickiness", f"{peer.id} moves to term {term} only {since:.3f} s after leader contact"
+                "leader stickiness", f"{peer.id} moves to term {term} only {elapsed:.3f} s after leader contact"
             )
         if granted:
             self._reset_timer(peer)
         elif is_pre_vote:
-            self._pre_vote_at[peer.id] = peer.iteration_began
+            self._pre_vote_at[peer.id] = peer.iteration_start
 
-    def append_replied(
+    def on_append_reply(
         self, peer: SimulatedPeer, request: Sequence[bytes], reply: Sequence[bytes], *, is_repeated: bool
     ) -> None:
         """Record leader contact if the peer responds to a new request in the leader's term."""
@@ -112,7 +114,7 @@ class ProtocolInvariants:
         if term == decode_uint(request[3]):
             self._reset_timer(peer)
             if not is_repeated and not self._stickiness_grace[peer.id]:
-                self._leader_contact[peer.id] = (peer.iteration_began, peer.incarnation, term)
+                self._leader_contact[peer.id] = (peer.iteration_start, peer.incarnation, term)
             elif term > self._leader_contact.get(peer.id, (0.0, 0, term))[2]:
                 del self._leader_contact[peer.id]
 
@@ -135,7 +137,7 @@ class ResponseTracker:
         # The requests whose updates were applied in the current iteration.
         self._due: dict[str, list[_Request]] = defaultdict(list)
 
-    def arrived(self, peer: SimulatedPeer, frames: Sequence[bytes], request_id: bytes) -> None:
+    def on_request(self, peer: SimulatedPeer, frames: Sequence[bytes], request_id: bytes) -> None:
         """Record a client's request. For a batch, ``request_id`` is that of its last update."""
         requests = self._requests[peer.id]
         if frames[1] != request_id:
@@ -146,16 +148,16 @@ class ResponseTracker:
             if len(requests) > _REQUESTS_KEPT:
                 del requests[next(iter(requests))]
 
-    def proposed(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
+    def on_propose(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
         """Record local or forwarded updates.
 
-        The peer owes no response for an earlier client request with the same id, which it may have dropped.
+        The peer need not respond to an earlier client request with the same id, which it may have dropped.
         """
         for request_id in request_ids:
             self._requests[peer.id].pop(request_id, None)
 
-    def replied(self, peer: SimulatedPeer, identity: bytes, message_id: bytes, reply: Sequence[bytes]) -> None:
-        """Record a response. One that only accepts the update leaves the request pending."""
+    def on_reply(self, peer: SimulatedPeer, identity: bytes, message_id: bytes, reply: Sequence[bytes]) -> None:
+        """Record a response. An interim "accepted" response leaves the request pending."""
         request_id = self._last_ids.get(message_id, message_id)
         request = self._requests[peer.id].get(request_id)
         if request is not None and [*request.frames[:2]] == [identity, message_id]:
@@ -163,26 +165,26 @@ class ResponseTracker:
             if not success or result is not ABSENT:
                 del self._requests[peer.id][request_id]
 
-    def applied(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
+    def on_apply(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
         """Record the updates that a peer has applied."""
         requests = self._requests[peer.id]
-        if due := [requests[each] for each in request_ids if each in requests]:
+        if due := [requests[key] for key in request_ids if key in requests]:
             self._due[peer.id] += due
 
-    def iteration_finished(self, peer: SimulatedPeer) -> None:
+    def after_iteration(self, peer: SimulatedPeer) -> None:
         """Check that every update applied in this iteration has been acknowledged."""
         if not self._due:
             return
         engine = peer.running
         for request in self._due.pop(peer.id, ()):
-            is_owed = (
+            is_missing = (
                 self._requests[peer.id].get(request.request_id) is request
                 and (request.incarnation, request.term) == (peer.incarnation, engine.raft.current_term)
                 and engine.raft.is_leader
                 and not engine.transfer.in_progress
                 and not any(frames is request.frames for _, frames in peer.inbox)
             )
-            if is_owed:
+            if is_missing:
                 raise Violation(
                     "missing response", f"{peer.id} applied update {request.request_id.hex()}, but did not respond"
                 )

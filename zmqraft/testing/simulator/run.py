@@ -27,15 +27,18 @@ from zmqraft.testing.simulator.machine import KeyValueMachine
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 
-#: The length of the fault phase in virtual seconds, and its maximum extension. The cluster then has 20 election
-#: timeouts to recover, plus an allowance for the longer first timeout after a start.
+#: The length of the fault phase, in virtual seconds.
 _FAULTS_S = 4.0
-_FAULTS_LONGER_S = 10.0
+#: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
+_FAULTS_EXTENSION_S = 10.0
+#: The recovery time limit, in election timeouts.
 _LIVENESS_TIMEOUTS = 20
+#: Extra recovery time for the longer first election timeout after a start, in virtual seconds.
 _START_EXTRA_S = 0.6
-#: Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its successor.
+#: Election timeout ranges. Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its
+#: successor.
 _ELECTION_TIMEOUTS_MS = ((100, 150), (200, 300), (200, 300), (200, 600), (200, 1000))
-#: The maximum size of a message, in bytes.
+#: The choices for message size limits, in bytes.
 _MESSAGE_SIZES = (64, 512, 65536)
 
 
@@ -55,8 +58,8 @@ class RunResult:
         acknowledged: The number of acknowledged updates.
         leaders: The number of terms with a leader.
         iterations: The number of loop iterations of all peers.
-        fast_iterations: How many of them took the fast path.
-        counts: The number of delivered faults, by kind.
+        fast_iterations: The number of fast-path iterations.
+        counts: The number of faults that had an effect, by kind.
     """
 
     seed: int
@@ -173,7 +176,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     try:
         run.execute()
         if faults is None and run.faults.undelivered:
-            raise Violation("undelivered", f"these faults never had an effect: {', '.join(run.faults.undelivered)}")
+            raise Violation("undelivered", f"faults without effect: {', '.join(run.faults.undelivered)}")
     except HistoryError as error:
         violation, message = "history", str(error)
     except Violation as error:
@@ -236,7 +239,7 @@ class _Run:
         ]
         self._send_unauthenticated()
         cluster.run(_FAULTS_S)
-        longest = cluster.now + _FAULTS_LONGER_S
+        longest = cluster.now + _FAULTS_EXTENSION_S
         while not self.faults.all_delivered and cluster.now < longest:
             cluster.run(0.1)
         self.faults.heal()
@@ -262,7 +265,7 @@ class _Run:
         frames = Protocols.REQUEST_UPDATE.encode_request(constants.REQUEST_UPDATE, b"guessed", b"[]")
         for number in range(2):
             request_id = (1_800_000_000 + number).to_bytes(4, "big") + b"intruder"
-            cluster.at(
+            cluster.call_at(
                 random.uniform(0.0, _FAULTS_S),
                 lambda message=[request_id, *frames]: cluster.network.send(  # type: ignore[misc]
                     "intruder", random.choice(cluster.ids), message

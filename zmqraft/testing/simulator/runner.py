@@ -186,11 +186,11 @@ class SimulatedConnection:
             peers, secret=secret, timeout=_TIMEOUT_S, grace_delay_s=_GRACE_DELAY_S, follows_leader=follows_leader
         )
         # The endpoints of the main connection, and of the connection that polls the other peers.
-        self._name, self._others = cluster.new_endpoint(process.id), cluster.new_endpoint(process.id)
+        self._name, self._poll_name = cluster.new_endpoint(process.id), cluster.new_endpoint(process.id)
         cluster.clients[self._name] = lambda peer_id, frames: process.call_at(
             0.0, partial(self._receive, self._link, frames)
         )
-        cluster.clients[self._others] = lambda peer_id, frames: process.call_at(
+        cluster.clients[self._poll_name] = lambda peer_id, frames: process.call_at(
             0.0, partial(self._receive_hint, frames)
         )
         self._link = 0
@@ -229,7 +229,7 @@ class SimulatedConnection:
     def close(self) -> None:
         """Fail all requests with ClosedError."""
         self._cluster.clients.pop(self._name, None)
-        self._cluster.clients.pop(self._others, None)
+        self._cluster.clients.pop(self._poll_name, None)
         self._session.close()
 
     # --- the session --------------------------------------------------------------------------------------------------
@@ -259,7 +259,7 @@ class SimulatedConnection:
         if session.poll_urls and (poll := session.take_poll()) is not None:
             # Approximates the round-robin of a DEALER socket.
             cluster.network.send(
-                self._others, cluster.id_of(session.poll_urls[int(now * 1000) % len(session.poll_urls)]), poll
+                self._poll_name, cluster.id_of(session.poll_urls[int(now * 1000) % len(session.poll_urls)]), poll
             )
         self._schedule(now)
 
@@ -269,9 +269,9 @@ class SimulatedConnection:
             return
         self._step_at = when
 
-        def due() -> None:
+        def on_timer() -> None:
             if self._step_at == when:
                 self._step_at = math.inf
                 self._step()
 
-        self._process.call_at(when, due)
+        self._process.call_at(when, on_timer)

@@ -1,4 +1,4 @@
-"""The trace of a run: a hash of all events, and a buffer of the most recent ones.
+"""The trace of a run: a hash of all events, and a buffer of the most recent events.
 
 Runs with equal hashes are identical byte for byte. Events are formatted lazily.
 """
@@ -22,12 +22,12 @@ _REQUESTS = {
     constants.REQUEST_ENTRIES: Protocols.REQUEST_ENTRIES,
     constants.COMMIT_NOTICE: Protocols.COMMIT_NOTICE,
 }
-#: Each event in the hash begins with its time.
+#: The encoding of the timestamp that precedes each event in the hash.
 _TIME = struct.Struct("<d")
 
 
 class Trace:
-    """Keeps the last ``kept`` events, or all of them if it is None."""
+    """Keeps the last ``kept`` events, or all events if ``kept`` is None."""
 
     def __init__(self, kept: int | None = 2000) -> None:
         self._hash = hashlib.blake2b(digest_size=16)
@@ -60,8 +60,8 @@ def _format_message(frames: Sequence[bytes]) -> str:
         except ZmqRaftError:
             values = ()
         fields = protocol.request_fields[2:]
-        shown = ", ".join(f"{name} {_short(value)}" for name, value in zip(fields, values, strict=False))
-        return f": {protocol.name} {frames[1].hex()} ({shown})"
+        text = ", ".join(f"{name} {_short(value)}" for name, value in zip(fields, values, strict=False))
+        return f": {protocol.name} {frames[1].hex()} ({text})"
     return ": " + " ".join(_short(frame) for frame in frames)
 
 
