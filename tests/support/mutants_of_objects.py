@@ -13,7 +13,7 @@ OBJECTS = (
     Mutant(
         "a refresh does not wait until the entries are applied",
         "",
-        changed(LocalUpdates, "_confirmed", "self.wait_applied(reading.result())", "self.wait_applied(0)"),
+        changed(LocalUpdates, "_on_read_index", "self.wait_applied(read_future.result())", "self.wait_applied(0)"),
         "integration/server/test_local_updates.py::test_read_waits_for_missing_entries",
     ),
     # This and the next two need nearly all applications to be upgraded or restarted at the right moments.

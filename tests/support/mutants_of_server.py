@@ -262,7 +262,7 @@ SERVER = (
     RareMutant(
         "a snapshot contains the newest configuration, not that of its index",
         "25, 26",
-        changed(compaction, "configuration_at", "if at <= index:", "if True:"),
+        changed(compaction, "configuration_at", "if config_index <= index:", "if True:"),
         "integration/server/test_compaction.py::test_configuration_at_committed_index",
     ),
     # Needs a power loss right after installing a snapshot that contains a membership change.

@@ -15,9 +15,11 @@ from typing import Any, Final
 from zmqraft.errors import shown
 from zmqraft.protocol._log_index import EntryBatch
 
-_OFFSET_MAX: Final = 2**32 - 1
-_INDEX_STOP: Final = 1 << 62
-#: XOR masks by mark. They spread the mark over all bits, so that a corrupt mark is detected.
+#: Upper bound for offsets and CRCs.
+_UINT32_MAX: Final = 2**32 - 1
+_INDEX_LIMIT: Final = 1 << 62
+#: XOR masks by sync mark (NONE, DURABLE, SYNCING; see ``log/checksum_segment.py``). They spread the mark over all bits,
+#: so that a corrupt mark is detected.
 MARK_MASKS: Final = (0, 0xA5A5A5A4, 0x5A5A5A58)
 #: An entry's index and end offset.
 POSITION: Final = struct.Struct("<QI")
@@ -42,7 +44,7 @@ def _update_crc(crc: int, data: bytes | memoryview) -> int:
     return crc
 
 
-def _slot_value(crc: int, index: int, end: int, mark: int) -> int:
+def _entry_checksum(crc: int, index: int, end: int, mark: int) -> int:
     """Return an entry's checksum, given the CRC of its bytes before the final inversion."""
     crc = _update_crc(crc, POSITION.pack(index, end)) ^ 0xFFFFFFFF
     return (crc ^ MARK_MASKS[mark]) & 0xFFFFFFFC | mark or 4
@@ -51,8 +53,8 @@ def _slot_value(crc: int, index: int, end: int, mark: int) -> int:
 def crc32c(data: bytes | bytearray | memoryview, value: int = 0) -> int:
     """Return the CRC32C (Castagnoli) of ``data``, continuing from the previous result ``value``."""
     value = to_index(value)
-    if not 0 <= value <= _OFFSET_MAX:
-        raise ValueError(f"a checksum must be 0 to {_OFFSET_MAX}, not {shown(value)}")
+    if not 0 <= value <= _UINT32_MAX:
+        raise ValueError(f"a checksum must be 0 to {_UINT32_MAX}, not {shown(value)}")
     return _update_crc(value ^ 0xFFFFFFFF, memoryview(data).cast("B")) ^ 0xFFFFFFFF
 
 
@@ -77,15 +79,15 @@ def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
     mark = to_index(mark)
     if not 0 <= mark <= 2:
         raise ValueError(f"a mark must be 0 to 2, not {shown(mark)}")
-    if not 0 <= base <= _OFFSET_MAX - batch.size:
-        raise ValueError(f"{batch.size} bytes after offset {shown(base)} end beyond {_OFFSET_MAX}")
+    if not 0 <= base <= _UINT32_MAX - batch.size:
+        raise ValueError(f"{batch.size} bytes after offset {shown(base)} end beyond {_UINT32_MAX}")
     data = batch.data
-    slots = []
+    checksums = []
     start = 0
     for index, end in enumerate(batch.ends, batch.first_index):
-        slots.append(_slot_value(_update_crc(0xFFFFFFFF, data[start:end]), index, base + end, mark))
+        checksums.append(_entry_checksum(_update_crc(0xFFFFFFFF, data[start:end]), index, base + end, mark))
         start, mark = end, 0
-    return struct.pack(f"<{len(slots)}I", *slots)
+    return struct.pack(f"<{len(checksums)}I", *checksums)
 
 
 def count_matching(
@@ -113,7 +115,7 @@ def count_matching(
         if not isinstance(table, array) or table.typecode != "I":
             raise TypeError(f"a table must be an array of type I, not {shown(table)}")
     first_index, low, high = to_index(first_index), to_index(low), to_index(high)
-    if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _INDEX_STOP):
+    if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _INDEX_LIMIT):
         raise ValueError(f"positions {shown(low)} to {shown(high)} are not in tables of {len(ends)} and {len(slots)}")
     view = memoryview(data).cast("B")
     base = start = ends[low - 1] if low else 0
@@ -122,7 +124,7 @@ def count_matching(
         if not start <= end <= base + len(view):
             return position - low
         crc = _update_crc(0xFFFFFFFF, view[start - base : end - base])
-        if slot == 0 or slot & 3 == 3 or slot != _slot_value(crc, first_index + position, end, slot & 3):
+        if slot == 0 or slot & 3 == 3 or slot != _entry_checksum(crc, first_index + position, end, slot & 3):
             return position - low
         start = end
     return high - low
@@ -150,13 +152,13 @@ def find_end(
     """
     index, start, step = to_index(index), to_index(start), to_index(step)
     low, high, slot = to_index(low), to_index(high), to_index(slot)
-    if not (0 <= index < _INDEX_STOP and 0 <= start <= low <= _OFFSET_MAX and step >= 1 and 0 <= slot <= _OFFSET_MAX):
+    if not (0 <= index < _INDEX_LIMIT and 0 <= start <= low <= _UINT32_MAX and step >= 1 and 0 <= slot <= _UINT32_MAX):
         raise ValueError(f"entry {shown(index)} cannot begin at {shown(start)} and end at {shown(low)} or later")
     view = memoryview(data).cast("B")
     crc, done = 0xFFFFFFFF, start
-    for end in range(low, min(high, start + len(view) + 1, _OFFSET_MAX), step) if slot and slot & 3 != 3 else ():
+    for end in range(low, min(high, start + len(view) + 1, _UINT32_MAX), step) if slot and slot & 3 != 3 else ():
         crc = _update_crc(crc, view[done - start : end - start])
         done = end
-        if _slot_value(crc, index, end, slot & 3) == slot:
+        if _entry_checksum(crc, index, end, slot & 3) == slot:
             return end
     return None

@@ -33,8 +33,8 @@ _SECONDS_MAX: Final = 2**32 - 1
 _RECORD_SIZE: Final = REQUEST_ID_SIZE + 8
 #: Memory used by one id and its index.
 _ID_MEMORY_SIZE: Final = sys.getsizeof(REQUEST_ID_NONE) + sys.getsizeof(2**32)
-#: Expiry runs at every index that is a multiple of this, based on the timestamps of as many of the newest ids. All of
-#: them must agree, so a few outliers are harmless.
+#: Number of entries between expiry runs, and number of newest ids whose timestamps a run uses. All of those timestamps
+#: must agree, so a few outliers are harmless.
 _RECENT_COUNT: Final = 16
 #: Maximum number of ids expired per run, which bounds the pause to a few milliseconds.
 _FORGOTTEN_MAX: Final = 65536
@@ -73,7 +73,7 @@ class RequestIndex:
         # The keys of _indexes in log order.
         self._order: deque[bytes] = deque()
         # Far-future ids from a wrong clock, moved here when they reach the head of the queue. Expiring them would
-        # reject every write until their timestamp; leaving them at the head would block expiry of all others.
+        # reject every write until their timestamp; leaving them at the head would block the expiry of all other ids.
         self._ahead: RequestIndex | None = None
         self._expired_until = 0
 

@@ -1,7 +1,7 @@
 """In-memory log, snapshots and persistent state, for tests and for clusters that need no durability.
 
 Durability is simulated: ``crash()`` returns what was synced. These classes pass the same contract tests as the
-file-based ones, so the two are interchangeable.
+file-based classes, so they are interchangeable.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class MemoryLog(IndexedLog):
     Args:
         snapshot: The snapshot that precedes the first entry. Defaults to the empty snapshot.
         request_id_ttl: Retention of request ids in milliseconds, or None to keep them forever.
-        request_id_cache_max: Above this many request ids, the oldest are evicted early. None means no limit.
+        request_id_cache_max: Maximum number of cached request ids. The oldest are evicted first. None means no limit.
         clock: Returns seconds since the epoch, for expiring request ids. Defaults to `time.time`.
     """
 
@@ -105,8 +105,8 @@ class MemoryLog(IndexedLog):
         self._frames: list[bytes] = []
         self._durable_frames: list[bytes] = []
         # Length of the prefix that both lists are known to share.
-        self._common = 0
-        # The snapshot that survives a crash. It may be newer than the one passed to `compact`.
+        self._common_count = 0
+        # The snapshot that survives a crash. It may be newer than the snapshot passed to `compact`.
         self._durable_snapshot = snapshot
         # The pending callback from `begin_sync`.
         self._syncing: Callable[[], None] | None = None
@@ -121,7 +121,7 @@ class MemoryLog(IndexedLog):
             self._finish_sync()
             count = index - self._snapshot.index
             del self._frames[count:]
-            self._common = min(self._common, count)
+            self._common_count = min(self._common_count, count)
             self._indexes.truncate_after(index)
             self._last_index = index
 
@@ -151,11 +151,11 @@ class MemoryLog(IndexedLog):
 
     @property
     def _is_dirty(self) -> bool:
-        return not self._common == len(self._frames) == len(self._durable_frames)
+        return not self._common_count == len(self._frames) == len(self._durable_frames)
 
     def _make_durable(self, count: int) -> None:
-        self._durable_frames[self._common :] = self._frames[self._common : count]
-        self._common = count
+        self._durable_frames[self._common_count :] = self._frames[self._common_count : count]
+        self._common_count = count
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
         self._check_range(first, last)
@@ -188,7 +188,7 @@ class MemoryLog(IndexedLog):
         self._finish_sync()
         count = snapshot.index - self._snapshot.index
         del self._frames[:count], self._durable_frames[:count]
-        self._common = max(self._common - count, 0)
+        self._common_count = max(self._common_count - count, 0)
         self._snapshot = snapshot
 
     def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:

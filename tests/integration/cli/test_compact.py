@@ -109,8 +109,8 @@ def test_member_needs_commit_index(tmp_path: Path, machine: str) -> None:
     config = configure(tmp_path, 3)
     fill(tmp_path, 20)
     command = ("data", "compact", "-c", config, "-s", machine, "a")
-    assert_fails_in_one_line(run_command(*command), "it is not known which of the entries 1 to 52 are committed")
-    assert_fails_in_one_line(run_command(*command, "--index", "53"), "index 53 is outside of the log")
+    assert_fails_in_one_line(run_command(*command), "commit index unknown (log range 1 to 52)")
+    assert_fails_in_one_line(run_command(*command, "--index", "53"), "index 53 is out of range")
     result = run_command(*command, "--index", "9")
     assert (result.returncode, b"index 9, " in result.stderr) == (0, True)
     state = StatePersistence.open(tmp_path / "data/a/state.pers")
@@ -142,6 +142,6 @@ def test_invalid_state_machine(tmp_path: Path, machine: str, name: str | None, p
 
 def test_missing_log_and_invalid_options(tmp_path: Path, machine: str) -> None:
     config = configure(tmp_path, state={"path": machine, "options": {"speed": 1}})
-    assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "there is no log at")
+    assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "no log found at")
     fill(tmp_path, 5)
     assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "does not accept the options ['speed']")

@@ -115,7 +115,7 @@ def test_add_peer_to_encrypted_cluster(tmp_path: Path) -> None:
         ("a", lambda path: path.write_text("secret abc"), "line 1: a key has 64 hexadecimal digits"),
         ("a", lambda path: path.write_text("hush\n"), "line 1: must begin with reader, writer, admin or secret"),
         ("a", lambda path: path.write_text(""), "must contain one secret key, not 0"),
-        ("a", lambda path: path.write_text(f"secret {'1' * 64}"), "write that one"),
+        ("a", lambda path: path.write_text(f"secret {'1' * 64}"), "correct the url"),
         ("authorized_keys", lambda path: path.chmod(0o666), "other users can change this file; run: chmod go-w"),
         ("authorized_keys", lambda path: path.write_text(f"secret {'0' * 64}"), "contains a secret key"),
         ("authorized_keys", lambda path: path.write_text(f"reader {'0' * 64}\n" * 2), "occurs twice"),

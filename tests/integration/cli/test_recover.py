@@ -114,9 +114,9 @@ def test_refuses_running_peer(survivor: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["b"], "there is no data of peer 'b': "),
-        (["x"], "raft.id: 'x' is not in the list of peers (a, b, c); to join them as a new peer, set bind"),
-        (["a", "--peers", "127.0.0.1:1/b"], "this is the data of 'a', so the new members must include it, not only b"),
+        (["b"], "no data found for peer 'b': "),
+        (["x"], "raft.id: 'x' is not in the list of peers (a, b, c); to join as a new peer, set bind"),
+        (["a", "--peers", "127.0.0.1:1/b"], "the new membership must include 'a' (got: b)"),
         (["a", "--ns", "other"], "the top-level key 'other' is missing"),
     ],
 )

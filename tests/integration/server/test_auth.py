@@ -272,7 +272,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
             wait_for(lambda client=client: client._session.problem, "the reason")
             with pytest.raises(RequestTimeoutError, match=reason):
                 client.request_config(timeout=0.1)
-    assert f"which has the unknown key {other_key}" in caplog.text
+    assert f"with unknown key {other_key}" in caplog.text
 
 
 def test_client_with_keys_requires_server_key(peer: ZmqRaft, keys: Path) -> None:

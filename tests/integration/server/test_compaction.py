@@ -37,7 +37,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_r
 from zmqraft.server.config.settings import CompactSettings, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
-from zmqraft.server.runtime.applier import ViewHandler
+from zmqraft.server.runtime.applier import CaptureHandler
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.peer import ZmqRaft
@@ -484,7 +484,9 @@ def test_keeps_unusable_external_snapshot(settings: Settings, caplog: pytest.Log
     with peer_with(with_compaction(settings, watch=True), Lines()) as peer, client_of(peer) as client:
         update(client, 1)
         path = place_snapshot(settings, 12, term=7)
-        wait_for(lambda: "belongs to another log: its last entry has term 7, here it has 1" in caplog.text, "a warning")
+        wait_for(
+            lambda: "belongs to another log: it has term 7, but the local entry has term 1" in caplog.text, "a warning"
+        )
         place_snapshot(settings, 1000)
         wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a debug message")
         path.write_bytes(b"rubbish")
@@ -596,15 +598,15 @@ class ManualHost:
         self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self.index = 0
 
-    def take_view(self, on_view: ViewHandler) -> None:
-        on_view(self.index, b"state at %d" % self.index)
+    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
+        on_captured(self.index, b"state at %d" % self.index)
 
     def in_background(
         self, work: Callable[[], Any], on_done: Callable[[Any], None], on_error: Callable[[BaseException], None]
     ) -> None:
         self.jobs.append((work, on_done))
 
-    def compacted(self, index: int) -> None:
+    def on_compacted(self, index: int) -> None:
         raise AssertionError(f"compacted at {index}")
 
 

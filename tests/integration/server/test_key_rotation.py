@@ -281,7 +281,7 @@ def test_subscriber_with_keys_skips_plaintext_publisher(tmp_path: Path, caplog: 
     ("changes", "reason"),
     [
         ({"keys": None}, "keys: is missing, although peers\\[0\\] has a key"),
-        ({"keys": "others"}, "peers\\[0\\].url: the key of .* write that one"),
+        ({"keys": "others"}, "peers\\[0\\].url: the key of .* correct the url"),
         ({"peers": (PeerAddress("1", "tcp://h:1"),)}, "peers\\[0\\].url: tcp://h:1 needs the public key of its peer"),
     ],
 )

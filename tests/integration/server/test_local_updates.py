@@ -242,7 +242,7 @@ def test_reply_races_with_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             find_results(batch, results)
 
         monkeypatch.setattr(updates, "_find_results", find_late)
-        updates.applied(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, request_id, b"1")]), ["result"])
+        updates.on_apply(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, request_id, b"1")]), ["result"])
         assert result.result(WAIT_TIMEOUT_S) == "result"
 
 
@@ -252,15 +252,15 @@ def test_entry_covered_by_snapshot_has_no_result(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
     request_id = new_request_id()
     future = updates.update(b"data", request_id, None)
-    updates.restored(4)
+    updates.on_restore(4)
     committing.set_result(5)
     assert not future.done()
-    updates.restored(7)
+    updates.on_restore(7)
     assert isinstance(future.exception(WAIT_TIMEOUT_S), ResultForgottenError)
     entry = LogEntry(8, 1, EntryType.STATE, request_id, b"data")
     committing = Future()
     future = updates.update(b"data", request_id, None)
-    updates.applied(EntryBatch.from_entries([entry]), ["result"])
+    updates.on_apply(EntryBatch.from_entries([entry]), ["result"])
     assert not future.done()
     committing.set_result(8)
     assert future.result(WAIT_TIMEOUT_S) == "result"

@@ -276,7 +276,7 @@ def test_commit_only_iterations_keep_io_thread_policy() -> None:
             # At least one thread is now running and has set its name.
             receiver.recv()
         for entry_count, policy in ((100, os.SCHED_BATCH), (0, os.SCHED_BATCH), (1, os.SCHED_OTHER)):
-            threads.iteration_finished(entry_count)
+            threads.update_policy(entry_count)
             assert {os.sched_getscheduler(task) for task in threads.ids} == {policy}
 
 
@@ -473,7 +473,7 @@ def test_resumes_interrupted_first_start(settings: Settings) -> None:
 def test_rejects_changed_url(settings: Settings) -> None:
     state = MemoryPersistence()
     state.update_peers([("1", "tcp://127.0.0.1:8")], None, None)
-    with pytest.raises(ConfigurationError, match="Only a peer that keeps its key can change its url"):
+    with pytest.raises(ConfigurationError, match="A url can change only if the key stays the same"):
         build_peer(settings, persistence=lambda _: state)
 
 

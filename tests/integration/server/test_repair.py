@@ -63,7 +63,7 @@ def test_fetches_corrupt_entries_from_peers(tmp_path: Path) -> None:
         cluster.start("2", "3", "1")
         process = cluster.running["1"]
         process.wait_logged("entries 499 to 499")
-        assert process.has_logged("it neither votes nor leads until")
+        assert process.has_logged("cannot vote or lead until")
         assert process.has_logged("entries 5 to 7 of ")
         cluster.client().request_update(None, b"after that")
         cluster.stop()

@@ -116,22 +116,22 @@ def test_rejects_unskippable_entries(data: DataSettings) -> None:
         assert not (data.directory / "skipped.json").exists()
 
     assert_rejected(10, "type CHECKPOINT.* cannot be skipped")
-    assert_rejected(11, "ends with entry 10")
+    assert_rejected(11, "beyond the last index 10")
     with contextlib.closing(FileLog.open(data.log_path, data.snapshot_path)) as log:
         snapshot = log.begin_snapshot(5, None)([b"state"])
         log.begin_compaction(snapshot)()
         log.compact(snapshot)
-    assert_rejected(5, "starts from a snapshot of entry 5")
+    assert_rejected(5, "is already in the snapshot at index 5")
     with lock_directory(data.directory):
         assert_rejected(6, "in use by another process")
-    with pytest.raises(ConfigurationError, match="there is no log"):
+    with pytest.raises(ConfigurationError, match="no log found"):
         skip_entries(DataSettings(data.directory / "other"), [1])
 
 
 def test_rejects_corrupt_skip_file(data: DataSettings) -> None:
     for content in ("", "[]", "{}", '{"skipped": [1], "suspects": [0, 0]}'):
         (data.directory / "skipped.json").write_text(content)
-        with pytest.raises(CorruptionError, match="is corrupt: replace it"):
+        with pytest.raises(CorruptionError, match="is corrupt; copy it"):
             GuardedStateMachine(Failing(), data.directory)
 
 
@@ -170,4 +170,6 @@ def test_skip_command(data: DataSettings) -> None:
     result = run_command("data", "skip", data.directory, 3, BAD)
     assert (result.returncode, result.stdout) == (0, b"")
     assert [line.split(b" (")[0][-8:] for line in result.stderr.splitlines()] == [b" entry 3", b" entry 7"]
-    assert_fails_in_one_line(run_command("data", "skip", data.directory, 12), "zmqraft: entry 12 is not in the log")
+    assert_fails_in_one_line(
+        run_command("data", "skip", data.directory, 12), "zmqraft: entry 12 is beyond the last index"
+    )

@@ -105,7 +105,7 @@ def test_yaml_merge_keys_may_be_overridden(tmp_path: Path) -> None:
 
 
 INVALID_FILES: list[tuple[str, str, str | bytes, str]] = [
-    ("suffix", "x.ini", "", "the name of a configuration file must end in .yaml, .yml, .json, .hjson, .toml"),
+    ("suffix", "x.ini", "", "the file name must end in .yaml, .yml, .json, .hjson, .toml"),
     ("empty yaml", "x.yaml", "", "the top-level key 'raft' is missing"),
     ("empty json", "x.json", "", "Expecting value"),
     ("broken yaml", "x.yaml", "raft: {a: [}", "line 1, column 12"),
@@ -162,5 +162,5 @@ def test_missing_parser_error_suggests_install(
         raise ModuleNotFoundError(module)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    with pytest.raises(ConfigurationError, match=rf"reads {library} is missing.*pip install 'zmqraft\[cli\]'"):
+    with pytest.raises(ConfigurationError, match=rf"{library} parser is not installed.*pip install 'zmqraft\[cli\]'"):
         read_config_file(write_file(tmp_path, name, ""))

@@ -113,7 +113,7 @@ def start(fs: FileSystem) -> Opened:
 def test_survivor_leads_alone_in_new_term() -> None:
     disk = disk_with(term=7)
     recovery = recover(disk)
-    assert (recovery.index, recovery.term, recovery.is_new) == (30, 1007, True)
+    assert (recovery.index, recovery.term, recovery.appended) == (30, 1007, True)
     opened = start(disk.crash())
     assert opened.entries[:-1] == ENTRIES
     added = opened.entries[-1]
@@ -136,9 +136,9 @@ def test_declined_plan_changes_nothing() -> None:
     # The plan was declined, so no file has changed.
     assert contents(disk) == before
     (plan,) = plans
-    assert plan.before == ClusterConfiguration(tuple(urls("1", "4")), tuple(urls("1", "2", "3")))
-    assert plan.after == ClusterConfiguration(tuple(ALONE))
-    assert (plan.last_index, plan.last_term, plan.committed, plan.term) == (30, 4, 20, 1004)
+    assert plan.old == ClusterConfiguration(tuple(urls("1", "4")), tuple(urls("1", "2", "3")))
+    assert plan.new == ClusterConfiguration(tuple(ALONE))
+    assert (plan.last_index, plan.last_term, plan.commit_index, plan.term) == (30, 4, 20, 1004)
     assert plan.files == ("/data/raft.pers", "/data/log/00000/00/00/00000000000018.rlog")
     recover(disk)
     assert start(disk).configuration.urls == dict(ALONE)
@@ -152,7 +152,7 @@ def test_backs_up_modified_files(count: int) -> None:
     recovery = recover(disk)
     after = contents(disk)
     changed = {path for path in before if after[path] != before[path]}
-    copies = dict(recovery.copies)
+    copies = dict(recovery.backups)
     assert changed <= set(copies)
     for path, copy in copies.items():
         assert after[copy] == before[path]
@@ -190,7 +190,7 @@ def test_recovery_is_idempotent() -> None:
 @pytest.mark.parametrize(
     ("peers", "reason"),
     [
-        (urls("2", "3"), "this is the data of '1', so the new members must include it, not only 2, 3"),
+        (urls("2", "3"), "the new membership must include '1'"),
         ([("1", "tcp://h:9")], "the url of '1' is tcp://h:9 in the list of new members, but tcp://h:1 in its settings"),
         ([*ALONE, ("2", "tcp://h:1")], "duplicate peer url"),
         ([], "at least one peer"),
@@ -207,12 +207,12 @@ def test_rejects_invalid_members(peers: list[tuple[str, str]], reason: str) -> N
 
 def test_rejects_missing_data() -> None:
     disk = SimulatedDisk()
-    with pytest.raises(ConfigurationError, match="there is no data of peer '1': /data/"):
+    with pytest.raises(ConfigurationError, match="no data found for peer '1': /data/"):
         recover(disk)
     assert disk.kind("/data") is None
     disk.mkdir("/data")
     open_state(disk).close()
-    with pytest.raises(ConfigurationError, match="there is no log at /data/log"):
+    with pytest.raises(ConfigurationError, match="no log found at /data/log"):
         recover(disk)
     with pytest.raises(ConfigurationError, match="the log at /data/log is empty, so there is nothing to recover"):
         recover(disk_with([]))
@@ -248,7 +248,7 @@ def test_recovers_zmq_raft_files(tmp_path: Path, name: str) -> None:
     recovery = recover_offline(settings, None, lambda plan: plan.last_index == last_index)
     assert recovery is not None
     assert recovery.index == last_index + 1
-    for path, copy in recovery.copies:
+    for path, copy in recovery.backups:
         assert Path(copy).parent == tmp_path
         original = source / "raft.pers" if path.endswith(".pers") else source / name / Path(path).relative_to(tmp_path)
         assert Path(copy).read_bytes() == original.read_bytes()
@@ -263,7 +263,7 @@ def test_rejects_log_with_interrupted_install() -> None:
         writer.write(b"state")
         writer.finish().close()
     before = contents(disk)
-    with pytest.raises(ConfigurationError, match="interrupted a change of /data/log, which only the peer"):
+    with pytest.raises(ConfigurationError, match="/data/log needs crash recovery"):
         recover(disk)
     assert contents(disk) == before
     start(disk)
@@ -374,8 +374,8 @@ def test_resets_snapshot_with_future_timestamp() -> None:
         context = SnapshotContext(ALONE, index, log.packed_requests(index), now + 10**6)
         log.begin_compaction(snapshot := log.begin_snapshot(index, context)([b"state"]))()
         log.compact(snapshot)
-    assert disk.kind(dict(recover(disk).copies)["/data/snap"]) == "file"
+    assert disk.kind(dict(recover(disk).backups)["/data/snap"]) == "file"
     with contextlib.closing(open_log(disk)) as log:
         assert log.requests_expired_until == now - 1
         assert (log.snapshot.context.request_ids, b"".join(log.snapshot.chunks())) == (context.request_ids, b"state")
-    assert not recover(disk).is_new
+    assert not recover(disk).appended

@@ -193,7 +193,7 @@ INVALID_SETTINGS: list[tuple[str, dict[str, Any], str]] = [
     (
         "id not listed",
         {"id": "d"},
-        "id: 'd' is not in the list of peers (a, b, c); to join them as a new peer, set bind (router.bind in a file)",
+        "id: 'd' is not in the list of peers (a, b, c); to join as a new peer, set bind (router.bind in a file)",
     ),
     ("secret of digits", {"secret": 123}, "secret: must be a string, not 123 (int)"),
     ("secret null", {"secret": None}, "secret: must be a string, not None"),

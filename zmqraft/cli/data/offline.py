@@ -55,7 +55,7 @@ def compact(settings: Settings, state_machine: str | None, index: int | None, fo
     output = Output()
     for file in result.removable_files:
         output.line(file)
-    outcome = "wrote a snapshot" if result.is_new else "nothing to compact: found a snapshot"
+    outcome = "wrote a snapshot" if result.created else "nothing to compact: found a snapshot"
     notice(f"{outcome} up to index {result.index}, term {result.term}, {result.size} bytes")
     if result.removable_files:
         outcome = "deleted index files" if prune else "index files that --prune would delete"
@@ -92,12 +92,12 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
         raise RequestError("not confirmed; nothing was changed. Use --yes to skip the prompt")
     output = Output()
     if as_json:
-        copies = [{"path": path, "copy": copy} for path, copy in recovery.copies]
-        output.json({"index": recovery.index, "term": recovery.term, "changed": recovery.is_new, "copies": copies})
+        copies = [{"path": path, "copy": copy} for path, copy in recovery.backups]
+        output.json({"index": recovery.index, "term": recovery.term, "changed": recovery.appended, "copies": copies})
     else:
-        for _, copy in recovery.copies:
+        for _, copy in recovery.backups:
             output.line(copy)
-    if recovery.is_new:
+    if recovery.appended:
         notice(
             f"entry {recovery.index} of term {recovery.term} has the new members. Start the members with their data, "
             "and other peers with empty directories. Configured peers rejoin unless they were ever removed"
@@ -121,7 +121,7 @@ def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
 
 
 def _warning(plan: RecoveryPlan) -> str:
-    old, before = plan.before.old, describe_peers(plan.before.peers)
+    old, before = plan.old.old, describe_peers(plan.old.peers)
     lines = [
         "This is a last resort. Use it only if a majority of the cluster is permanently lost.",
         f"The members are {before}."
@@ -129,21 +129,21 @@ def _warning(plan: RecoveryPlan) -> str:
         else f"The members are changing from {describe_peers(old)} to {before}.",
         f"The log of peer {plan.peer_id!r} ends with entry {plan.last_index} of term {plan.last_term}.",
         " - Entries that only the other peers had are lost, even if they were acknowledged.",
-        f" - {f'Entries above {plan.committed}' if plan.committed else 'Some entries'} may never have been committed. "
-        "From now on, they count as committed."
-        if plan.committed < plan.last_index
+        f" - {f'Entries above {plan.commit_index}' if plan.commit_index else 'Some entries'} may never have been "
+        "committed. From now on, they count as committed."
+        if plan.commit_index < plan.last_index
         else " - All entries in this log are known to be committed.",
         " - Former members must never be restarted with their old data.",
     ]
-    if plan.peer_id not in plan.before:
+    if plan.peer_id not in plan.old:
         lines.append(f" - {plan.peer_id!r} is not a member, so its log may be far behind.")
-    if plan.future_snapshots:
+    if plan.skewed_snapshots:
         lines.append(
             " - The snapshot rejects request IDs up to a time in the future. That limit is reset to the present, so "
             "check this host's clock. Old updates with later IDs could be applied twice if they are retried."
         )
     lines.append("The new members:")
-    return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.after.peers)])
+    return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.new.peers)])
 
 
 @click.command()

@@ -1,1 +1,1 @@
-"""Settings of a peer: their definition, validation and loading."""
+"""Peer settings: definition, validation and loading."""

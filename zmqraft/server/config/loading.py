@@ -1,7 +1,7 @@
 """Loads configuration files in YAML, JSON, HJSON or TOML.
 
-Every error is a ConfigurationError that includes the file name. Duplicate keys are errors too, because one of the
-values would be silently ignored.
+Every error is a ConfigurationError that includes the file name. Duplicate keys are errors too, because one value would
+be silently ignored.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ NAMESPACE_DEFAULT = "raft"
 
 
 def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **overrides: str | None) -> Settings:
-    """Load the settings of one peer from a file. ``overrides`` are passed to `Settings.from_mapping`.
+    """Load one peer's settings from a file.
+
+    Args:
+        path: A YAML, JSON, HJSON or TOML file.
+        namespace: The top-level key that contains the settings.
+        **overrides: Keyword arguments for `Settings.from_mapping`.
 
     Returns:
         The validated settings.
@@ -63,7 +68,7 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     """
     suffix = Path(path).suffix.lower()
     if suffix not in _PARSERS:
-        raise ConfigurationError(f"{path}: the name of a configuration file must end in {', '.join(_PARSERS)}")
+        raise ConfigurationError(f"{path}: the file name must end in {', '.join(_PARSERS)}")
     try:
         source = Path(path).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
@@ -103,8 +108,8 @@ def _parse_yaml(source: str) -> object:
     except yaml.MarkedYAMLError as error:
         # The exception's own message spans several lines and quotes the file.
         mark = error.problem_mark
-        where = f": line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
-        raise ValueError(f"{error.problem}{where}") from None
+        location = f": line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
+        raise ValueError(f"{error.problem}{location}") from None
     except yaml.YAMLError as error:
         raise ValueError(error) from None
     except (AttributeError, TypeError) as error:
@@ -126,7 +131,7 @@ def _import_parser(module: str, file_format: str) -> ModuleType:
         return importlib.import_module(module)
     except ModuleNotFoundError:
         raise ConfigurationError(
-            f"the library that reads {file_format} is missing; install it with: pip install 'zmqraft[cli]'"
+            f"the {file_format} parser is not installed; run: pip install 'zmqraft[cli]'"
         ) from None
 
 
@@ -136,6 +141,6 @@ def _table_of_unique_keys(pairs: list[tuple[Any, Any]]) -> dict[str, Any]:
         if not isinstance(key, str):
             raise ConfigurationError(f"a key must be a string, not {key!r}")
         if key in table:
-            raise ConfigurationError(f"the key {key!r} occurs twice in the same table; remove one of them")
+            raise ConfigurationError(f"the key {key!r} occurs twice in the same table")
         table[key] = value
     return table

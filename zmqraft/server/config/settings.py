@@ -1,4 +1,4 @@
-"""The settings of a peer. See docs/operations.md, "Settings".
+"""Peer settings. See docs/operations.md, "Settings".
 
 Names are snake_case here and camelCase in configuration files. Durations are in milliseconds, as in zmq-raft, and sizes
 in bytes. Every class validates its values on construction, including by `dataclasses.replace`, so a `Settings` object
@@ -27,7 +27,7 @@ CLIENT_KEY = "admin"
 _WEBMONITOR_PROTOCOLS = ("http", "https")
 
 _port = integer(1, 65535)
-#: Up to about 25 days, which every clock and poll call supports.
+#: Validator for durations in milliseconds. The maximum, about 25 days, is supported by every clock and poll call.
 _timer = integer(1, 2**31 - 1)
 _count = integer(1)
 _connect_url = parsed(parse_url)
@@ -50,13 +50,13 @@ def _web_url(value: object) -> str:
 
 @dataclass(frozen=True)
 class PeerAddress(Section):
-    """An item in the list of peers.
+    """An item in the ``peers`` setting.
 
     Attributes:
-        id: The id of the peer.
-        url: The URL of its ROUTER socket.
-        pub: The URL of its broadcast socket.
-        www: The URL of its web monitor.
+        id: The peer id.
+        url: The ROUTER socket URL.
+        pub: The broadcast socket URL.
+        www: The web monitor URL.
         plain: An additional plaintext URL for clients and peers without keys. Only valid in a cluster with keys.
     """
 
@@ -107,12 +107,12 @@ class CompactSettings(Section):
         install: The path from which an externally created snapshot is installed.
         watch: Whether to poll ``install`` and install a snapshot found there.
         state: The state machine for offline compaction.
-        after_entries: Take a snapshot after this many entries since the last one. None means no limit.
-        after_bytes: Take a snapshot after this many bytes of entries since the last one. None means no limit.
-        keep_files: How many index files to keep once their entries and request ids are obsolete. None keeps all.
-        consumer_bytes_max: How many bytes of entries to retain for lagging consumers.
-        keep_snapshots: How many old snapshots to keep under timestamped names. The same limit applies to logs that a
-            leader's snapshot has replaced.
+        after_entries: The number of new entries that triggers a snapshot. None means no limit.
+        after_bytes: The size of new entries that triggers a snapshot, in bytes. None means no limit.
+        keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
+        consumer_bytes_max: The maximum size of entries retained for lagging consumers, in bytes.
+        keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
+            when a leader's snapshot is installed.
     """
 
     _PREFIX = "data.compact."
@@ -129,7 +129,7 @@ class CompactSettings(Section):
 
 @dataclass(frozen=True)
 class DataSettings(Section):
-    """The storage locations of a peer. Relative paths are resolved against `directory`.
+    """A peer's storage paths. Relative paths are resolved against `directory`.
 
     Attributes:
         path: The data directory.
@@ -137,7 +137,7 @@ class DataSettings(Section):
         raft: The file with the term, vote and configuration.
         log: The log directory.
         snapshot: The snapshot file.
-        state: The file of a persistent state machine.
+        state: The file that stores the state machine's last applied index.
         compact: The compaction policy.
         peer_id: The id of the peer that owns the data. Set by `Settings`.
     """
@@ -156,7 +156,7 @@ class DataSettings(Section):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.append_id_to_path and (self.peer_id in (".", "..") or "/" in self.peer_id or "\\" in self.peer_id):
-            reason = f"the id {self.peer_id!r} is not a valid directory name; turn this off, or use another id"
+            reason = f"the id {self.peer_id!r} is not a valid directory name; disable this setting or use another id"
             raise self.error("append_id_to_path", reason)
         owners: dict[Path, str] = {}
         values = {name: getattr(self, name) for name in ("raft", "log", "snapshot", "state")}
@@ -178,7 +178,7 @@ class DataSettings(Section):
 
     @property
     def log_path(self) -> Path:
-        """The directory of the index files."""
+        """The log directory."""
         return self.directory / self.log
 
     @property
@@ -188,7 +188,7 @@ class DataSettings(Section):
 
     @property
     def state_path(self) -> Path:
-        """The file of a persistent state machine."""
+        """The file that stores the state machine's last applied index."""
         return self.directory / self.state
 
     @property
@@ -206,7 +206,7 @@ class _RouterSettings(Section):
 
 @dataclass(frozen=True)
 class BroadcastSettings(Section):
-    """The settings of the socket that publishes the log.
+    """Settings for the socket that publishes the log.
 
     Attributes:
         url: The URL advertised to subscribers. None disables broadcasting.
@@ -222,13 +222,13 @@ class BroadcastSettings(Section):
 
     @property
     def bind_url(self) -> str | None:
-        """The URL that the PUB socket binds; None without broadcast."""
+        """The URL that the PUB socket binds, or None if broadcasting is disabled."""
         return None if self.url is None else self.bind or self.url
 
 
 @dataclass(frozen=True)
 class WebMonitorBindSettings(Section):
-    """The web monitor's bind address, if it differs from the public one, and the PEM files for HTTPS."""
+    """The web monitor's bind address, if it differs from the public address, and the PEM files for HTTPS."""
 
     _PREFIX = "webmonitor.bind."
 
@@ -242,12 +242,12 @@ class WebMonitorBindSettings(Section):
 
 @dataclass(frozen=True)
 class WebMonitorSettings(Section):
-    """The settings of the web monitor.
+    """Web monitor settings.
 
     Attributes:
         enable: Whether to serve the web monitor.
-        host: Its public host name.
-        port: Its public port.
+        host: The public host name.
+        port: The public port.
         proto: "http" or "https". None uses the protocol of ``bind``.
         bind: The bind address and the TLS files.
     """
@@ -265,8 +265,8 @@ class WebMonitorSettings(Section):
         """The public URL of the web monitor."""
         return f"{self.proto or self.bind.proto or 'http'}://{self.host}:{self.port}"
 
-    def at(self, url: str) -> WebMonitorSettings:
-        """Return an enabled copy with another public URL, or raise ConfigurationError if the URL is invalid."""
+    def with_url(self, url: str) -> WebMonitorSettings:
+        """Return an enabled copy with the public URL ``url``, or raise ConfigurationError if it is invalid."""
         proto, host, port = _parse_web_url(url)
         return replace(self, enable=True, proto=proto, host=host, port=port)
 
@@ -289,22 +289,23 @@ def _read_keys(value: object) -> Keys:
 
 @dataclass(kw_only=True)
 class Limits:
-    """Internal limits of a peer. Tests lower them, so that little data is needed to reach them."""
+    """Internal peer limits, which tests lower to reach them with little data."""
 
-    #: Below this many unsynced bytes, a leader syncs inline, because the handoff to a thread would cost more.
+    #: Minimum unsynced bytes for a background sync. A leader syncs less data inline, because the handoff to a thread
+    #: would cost more.
     background_size_min: float = 64 * 1024
     #: Maximum number of uncommitted updates. Further updates are dropped, and their clients retry.
     uncommitted_count_max: int = 262_144
-    #: Per-client quotas apply from this many uncommitted updates, or from half of the byte limit.
+    #: Number of uncommitted updates at which per-client quotas take effect. Half of the byte limit also triggers them.
     overload_count_min: int = 131_072
     #: The maximum bytes of entries or snapshot data per message, as advertised to zmqraft peers.
     append_size_max: int = constants.PACKED_APPEND_SIZE_MAX
-    #: Requests larger than this many bytes are fragmented until the link has proved to be faster.
+    #: Fragmentation threshold for requests, in bytes. It rises with the measured link throughput.
     fragment_size_min: int = 8 * 1024
     #: The longest pause between writes of a snapshot, in seconds. The pauses leave disk bandwidth for the log.
     snapshot_pause_max: float = 0.1
-    #: Maximum seconds from a new update to the next full iteration. That iteration tells clients that slow updates were
-    #: accepted, so this must not exceed ``ACCEPT_AFTER`` in ``engine/clients/requests.py``.
+    #: Maximum seconds from a new update to the next full iteration. That iteration sends "accepted" responses for slow
+    #: updates, so this must not exceed ``ACCEPT_AFTER`` in ``engine/clients/requests.py``.
     fast_path_s: float = 0.2
 
 
@@ -313,34 +314,36 @@ class Settings(Section):
     """All settings of one peer. Durations are in milliseconds, and sizes in bytes.
 
     Attributes:
-        id: The id of this peer.
-        peers: The initial members of a new cluster. Later, this peer adds any missing ones while it is the leader.
+        id: This peer's id.
+        peers: The initial members of a new cluster. While this peer is the leader, it also adds listed peers that are
+            not members.
         data: The storage locations and the compaction policy.
         secret: The cluster secret, which every message must include.
         keys: This peer's key file. Without it, connections are not encrypted. A zmqraft extension.
         label: A human-readable name.
         router_bind: The URL to bind, ``router.bind`` in files. Required if this peer is not in ``peers``.
-        broadcast: The settings of the publisher.
-        webmonitor: The settings of the web monitor.
+        broadcast: The publisher settings.
+        webmonitor: The web monitor settings.
         election_timeout_min: The lower bound of the randomized election timeout.
-        election_timeout_max: Its upper bound.
+        election_timeout_max: The upper bound of the randomized election timeout.
         rpc_timeout: The retransmission timeout of vote requests.
         append_entries_heartbeat_interval: The interval between the leader's heartbeats.
         append_entries_rpc_timeout_min: The retransmission timeout of heartbeats.
         append_entries_rpc_timeout_max: The retransmission timeout of entries and snapshot chunks.
         max_log_entry_data_size: The maximum payload of an entry.
         peer_msg_data_size: The size limit for the entries in one message to a peer.
-        request_id_ttl: How long request ids are retained for deduplication. With None, their timestamps are not checked
-            and they are never evicted, regardless of ``request_id_cache_max``.
+        request_id_ttl: The retention period of request ids, for deduplication. None disables timestamp checks and
+            eviction, regardless of ``request_id_cache_max``.
         request_id_ttl_accept_margin: The tolerated clock skew for the timestamps in request ids.
-        request_id_cache_max: Above this many request ids, the oldest are evicted early, but never within a minute. None
-            means no limit.
+        request_id_cache_max: The maximum number of cached request ids. The oldest are evicted first, but each is kept
+            for at least a minute. None means no limit.
         request_entries_high_watermak: The maximum number of concurrent RequestEntries streams. The spelling is
             zmq-raft's.
-        request_entries_ttl: The idle timeout of such a stream.
+        request_entries_ttl: The idle timeout of a RequestEntries stream.
         request_entries_pipelines: The number of responses with entries in flight per stream.
         request_entries_snapshot_pipelines: The number of snapshot chunks in flight per stream.
-        request_entries_entry_size_limit_pipeline: After a larger response, the stream waits for an acknowledgement.
+        request_entries_entry_size_limit_pipeline: The maximum size of a pipelined response. After a larger response,
+            the stream waits for an acknowledgement.
         index_file_capacity: The number of entries per index file, rounded up to a power of two.
         prevent_spiral_elections: Enables pre-vote: an election starts only if a majority would grant its vote.
         moved_urls: Internal. Maps the stored URLs of members that have moved to their new URLs, until the cluster
@@ -419,8 +422,8 @@ class Settings(Section):
                 raise self.error(f"peers[{position}].id", f"another peer already has the id {peer.id!r}")
             ids.add(peer.id)
             for name, url in (("url", split_key(peer.url)[0]), ("pub", peer.pub), ("plain", peer.plain)):
-                if url is not None and urls.setdefault(url, place := f"peers[{position}].{name}") != place:
-                    raise self.error(place, f"{url!r} is already used by {urls[url]}")
+                if url is not None and urls.setdefault(url, key_path := f"peers[{position}].{name}") != key_path:
+                    raise self.error(key_path, f"{url!r} is already used by {urls[url]}")
 
     def _check_own_urls(self) -> None:
         own = self.own_address
@@ -429,7 +432,7 @@ class Settings(Section):
         elif own is None:
             known = ", ".join(peer.id for peer in self.peers)
             reason = (
-                f"{self.id!r} is not in the list of peers ({known}); to join them as a new peer, set bind "
+                f"{self.id!r} is not in the list of peers ({known}); to join as a new peer, set bind "
                 "(router.bind in a file) to its own address"
             )
             raise self.error("id", reason)
@@ -446,14 +449,14 @@ class Settings(Section):
 
     def _check_keys(self) -> None:
         for position, peer in enumerate(self.peers):
-            place = f"peers[{position}]"
+            key_path = f"peers[{position}]"
             if self.keys is not None:
-                self._try(f"{place}.url", check_has_key, peer.url)
+                self._try(f"{key_path}.url", check_has_key, peer.url)
             elif peer.plain is not None or split_key(peer.url)[1] not in ("", NO_KEY):
-                raise self.error("keys", f"is missing, although {place} has a key")
+                raise self.error("keys", f"is missing, although {key_path} has a key")
             if self.keys is not None and peer.id == self.id and split_key(peer.url)[1] != self.keys.public:
-                reason = f"the key of {self.keys.path} is {self.keys.public}; write that one, or use the right key file"
-                raise self.error(f"{place}.url", reason)
+                reason = f"the key of {self.keys.path} is {self.keys.public}; correct the url or the key file"
+                raise self.error(f"{key_path}.url", reason)
 
     @property
     def own_address(self) -> PeerAddress | None:
@@ -462,7 +465,7 @@ class Settings(Section):
 
     @property
     def url(self) -> str:
-        """The URL at which others reach this peer. For a joining peer, this is the bind URL."""
+        """The advertised URL. For a joining peer, this is the bind URL."""
         own = self.own_address
         return own.url if own is not None else with_key(self.bind_url, self.keys.public if self.keys else "")
 
@@ -493,8 +496,8 @@ class Settings(Section):
     @property
     def message_size_max(self) -> int:
         """The size of the largest message that the peer accepts, in bytes."""
-        # The largest messages carry either one entry of maximum size, or a batch up to one of the other two limits. A
-        # packed batch adds a 4-byte offset per entry, and the smallest entry is 21 bytes.
+        # The largest messages carry either one entry of maximum size, or a batch up to one of the two batch size
+        # limits. A packed batch adds a 4-byte offset per entry, and the smallest entry is 21 bytes.
         return _MESSAGE_HEAD_SIZE_MAX + max(
             self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE,
             5 * max(self.peer_msg_data_size, constants.PACKED_APPEND_SIZE_MAX) // 4,
@@ -509,12 +512,12 @@ class Settings(Section):
         return [(peer.id, peer.plain or peer.url.removesuffix(f"?key={NO_KEY}")) for peer in self.peers]
 
     def keys_of(self, members: Iterable[tuple[str, str]]) -> frozenset[str]:
-        """Return the public keys of members, given as ``(id, url)`` pairs from the cluster configuration."""
+        """Return the public keys of ``members``, given as ``(id, url)`` pairs from the cluster configuration."""
         known = {peer.id: split_key(peer.url)[1] for peer in self.peers}
         return frozenset(split_key(url)[1] or known.get(peer_id, "") for peer_id, url in members) - {"", NO_KEY}
 
     def link_urls(self, members: Mapping[str, str]) -> dict[str, str]:
-        """Map member URLs from the cluster configuration to the URLs that this peer connects to, by id."""
+        """Translate ``members``, the URLs by id in the cluster configuration, to the URLs to connect to."""
         return {peer_id: self._link_url(peer_id, url) for peer_id, url in members.items()}
 
     def _link_url(self, peer_id: str, url: str) -> str:
@@ -522,8 +525,8 @@ class Settings(Section):
             return self.moved_urls.get(url, url)
         if any(peer.plain is not None for peer in self.peers):
             return with_key(url, NO_KEY)
-        # The stored configuration predates the keys. For an unknown key, use a wrong one: the handshake then fails with
-        # a warning that explains the problem.
+        # The stored configuration predates the keys. If the remote key is unknown, use the local key: the handshake
+        # then fails with a warning that explains the problem.
         return with_key(url, next(iter(self.keys_of([(peer_id, url)])), self.keys.public))
 
     @classmethod
@@ -543,10 +546,10 @@ class Settings(Section):
 
         Args:
             mapping: The table under the file's top-level key, with camelCase names.
-            id: The id of the peer.
+            id: The peer id.
             bind: The URL that the ROUTER socket binds.
             pub: The broadcast URL.
-            www: The URL of the web monitor.
+            www: The web monitor URL.
 
         Returns:
             The validated settings.
@@ -559,21 +562,21 @@ class Settings(Section):
         if id is not None:
             values["id"] = id
         elif "id" not in values:
-            raise cls.error("id", "is missing; set it, or name the peer on the command line")
+            raise cls.error("id", "is missing; set it in the file or on the command line")
         if isinstance(keys := values.get("keys"), str) and isinstance(values["id"], str):
             values["keys"] = _key_file(keys, values["id"])
-        given = cls._read(values, "router")
-        given["peers"] = _read_peers(given["peers"])
+        kwargs = cls._read(values, "router")
+        kwargs["peers"] = _read_peers(kwargs["peers"])
         router = _RouterSettings.from_table(cls._try("router", table, mapping.get("router", {})))
-        given["router_bind"] = router.bind if bind is None else bind
-        own = next((peer for peer in given["peers"] if peer.id == given["id"]), None)
+        kwargs["router_bind"] = router.bind if bind is None else bind
+        own = next((peer for peer in kwargs["peers"] if peer.id == kwargs["id"]), None)
         if own is not None:
             pub, www = own.pub if pub is None else pub, own.www if www is None else www
         if pub is not None:
-            given["broadcast"] = replace(given.get("broadcast", BroadcastSettings()), url=pub)
+            kwargs["broadcast"] = replace(kwargs.get("broadcast", BroadcastSettings()), url=pub)
         if www is not None:
-            given["webmonitor"] = given.get("webmonitor", WebMonitorSettings()).at(www)
-        return cls(**given)
+            kwargs["webmonitor"] = kwargs.get("webmonitor", WebMonitorSettings()).with_url(www)
+        return cls(**kwargs)
 
 
 def _key_file(value: str, name: str) -> Path:

@@ -55,7 +55,7 @@ class Section:
 
     @classmethod
     def error(cls, name: str, reason: str) -> ConfigurationError:
-        """Return the error for an invalid value of the field ``name``."""
+        """Return a ConfigurationError with the key path of the field ``name`` and the ``reason``."""
         return ConfigurationError(f"{cls._PREFIX}{camel_case(name)}: {reason}")
 
     @classmethod
@@ -67,29 +67,29 @@ class Section:
 
     @classmethod
     def from_table(cls: type[_Section], value: object) -> _Section:
-        """Create the section from a table in a configuration file, or raise ConfigurationError."""
+        """Create the section from the configuration file table ``value``, or raise ConfigurationError."""
         return cls(**cls._read(table(value)))
 
     @classmethod
-    def _read(cls, values: Mapping[str, Any], *others: str) -> dict[str, Any]:
-        """Return the values of a table by field name. ``others`` are extra keys that the caller handles."""
+    def _read(cls, values: Mapping[str, Any], *extra_keys: str) -> dict[str, Any]:
+        """Return the values of a table by field name. ``extra_keys`` are extra keys that the caller handles."""
         items = {camel_case(item.name): item for item in fields(cast(Any, cls)) if "internal" not in item.metadata}
         for key in values:
-            if key not in items and key not in others:
-                suggestion = _suggestion(str(key), [*items, *others])
+            if key not in items and key not in extra_keys:
+                suggestion = _suggestion(str(key), [*items, *extra_keys])
                 raise ConfigurationError(f"{cls._PREFIX}{key}: unknown setting{suggestion}")
-        found = {}
+        kwargs = {}
         for key, item in items.items():
             if key not in values:
                 if item.default is MISSING and item.default_factory is MISSING:
                     raise cls.error(item.name, "is missing")
                 continue
-            found[item.name] = values[key]
+            kwargs[item.name] = values[key]
             if "read" in item.metadata:
-                found[item.name] = cls._try(item.name, item.metadata["read"], values[key])
+                kwargs[item.name] = cls._try(item.name, item.metadata["read"], values[key])
             elif (kind := _section_of(item)) is not None:
-                found[item.name] = kind.from_table(cls._try(item.name, table, values[key]))
-        return found
+                kwargs[item.name] = kind.from_table(cls._try(item.name, table, values[key]))
+        return kwargs
 
 
 def _section_of(item: Field[Any]) -> type[Section] | None:
@@ -99,8 +99,8 @@ def _section_of(item: Field[Any]) -> type[Section] | None:
 
 def camel_case(name: str) -> str:
     """Convert the Python name of a setting to its name in configuration files."""
-    first, *others = name.split("_")
-    return first + "".join(word.capitalize() for word in others)
+    first, *rest = name.split("_")
+    return first + "".join(word.capitalize() for word in rest)
 
 
 # --- validators -----------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def integer(low: int, high: int = INTEGER_MAX) -> Check:
 
 
 def choice(*choices: str) -> Check:
-    """Accept one of these strings."""
+    """Accept one of ``choices``."""
 
     def check(value: object) -> object:
         if not isinstance(value, str) or value not in choices:
@@ -173,7 +173,7 @@ def _normalize(key: str) -> str:
 
 
 def _describe(value: object) -> str:
-    shown = repr(value)
-    if len(shown) > _VALUE_LENGTH_MAX:
-        shown = shown[: _VALUE_LENGTH_MAX - 3] + "..."
-    return f"{shown} ({type(value).__name__})"
+    description = repr(value)
+    if len(description) > _VALUE_LENGTH_MAX:
+        description = description[: _VALUE_LENGTH_MAX - 3] + "..."
+    return f"{description} ({type(value).__name__})"

@@ -1,1 +1,1 @@
-"""The threads of a running peer, and offline operations on a stopped one."""
+"""The peer runtime, and offline operations on a stopped peer."""

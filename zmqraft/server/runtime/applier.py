@@ -1,4 +1,4 @@
-"""Passes committed entries to the state machine, in the peer's thread or in a separate one.
+"""Passes committed entries to the state machine, in the peer's thread or in a separate thread.
 
 Batches are applied in order, exactly once, and nothing is applied after a failure. A slow state machine in a separate
 thread does not stall the peer: the peer stops submitting while the bounded queue is full.
@@ -17,10 +17,10 @@ from zmqraft.server.engine.status import SECONDS, Histogram
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.local_updates import LocalUpdates
 
-#: The result of `StateMachineBase.snapshot`: a point-in-time view of the state.
-View = bytes | Iterable[bytes] | None
-#: Called with the last applied index and the view at that index, or the exception that the state machine raised.
-ViewHandler = Callable[[int, View | BaseException], None]
+#: The result of `StateMachineBase.snapshot`: the state at one point in time.
+CapturedState = bytes | Iterable[bytes] | None
+#: Called with the last applied index and the state at that index, or the exception that the state machine raised.
+CaptureHandler = Callable[[int, CapturedState | BaseException], None]
 
 #: Maximum number of batches queued for the state machine.
 _QUEUE_MAX = 16
@@ -37,7 +37,7 @@ def restore_state(machine: StateMachineBase, snapshot: SnapshotBase) -> None:
 
 
 class Applier:
-    """Passes entries to a state machine, in the caller's thread or in its own.
+    """Passes entries to a state machine, in the caller's thread or in a separate applier thread.
 
     Args:
         state_machine: Applies the entries.
@@ -45,8 +45,8 @@ class Applier:
         last_index: The last index that is already applied.
         on_applied: Called in the applying thread with the last applied index.
         on_error: Called once, in the applier thread, if the state machine fails there.
-        thread_name: The name of the applier thread. If empty, there is none, and `submit` and `restore` raise the state
-            machine's exceptions.
+        thread_name: The name of the applier thread. If empty, no thread is started, and `submit` and `restore` raise
+            the state machine's exceptions.
     """
 
     def __init__(
@@ -78,18 +78,18 @@ class Applier:
         self._run(self._apply, batch, term)
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Restore the state machine from a snapshot, after the batches that were submitted before."""
+        """Restore the state machine from a snapshot, after all previously submitted batches."""
         self._run(self._restore, snapshot)
 
-    def take_view(self, on_view: ViewHandler) -> None:
-        """Request a snapshot between two batches. ``on_view`` is called in the applying thread."""
-        self._run(self._take_view, on_view)
+    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
+        """Request a snapshot between two batches. ``on_captured`` is called in the applying thread."""
+        self._run(self._capture_snapshot, on_captured)
 
     def close(self) -> None:
         """Apply the submitted batches and stop. Idempotent."""
         if self._thread is not None and not self._thread.close(_CLOSE_TIMEOUT):
             logger.error(
-                "the state machine did not finish applying entries within %g s; closing without it", _CLOSE_TIMEOUT
+                "the state machine did not finish applying entries within %g s; closing anyway", _CLOSE_TIMEOUT
             )
 
     def _run(self, step: Callable[..., None], *arguments: Any) -> None:
@@ -103,25 +103,25 @@ class Applier:
         self._on_error(error)
 
     def _apply(self, batch: EntryBatch, term: int) -> None:
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         results = self._state_machine.apply_entries(batch, term)
-        self.seconds.add(time.perf_counter() - began)
+        self.seconds.add(time.perf_counter() - started_at)
         if results is not None and len(results) != len(batch):
             raise ValueError(f"the state machine returned {len(results)} results for {len(batch)} entries")
         self._last_index = batch.last_index
-        self._local_updates.applied(batch, results)
+        self._local_updates.on_apply(batch, results)
         self._on_applied(batch.last_index)
 
     def _restore(self, snapshot: SnapshotBase) -> None:
         restore_state(self._state_machine, snapshot)
         self._last_index = snapshot.index
-        self._local_updates.restored(snapshot.index)
+        self._local_updates.on_restore(snapshot.index)
         self._on_applied(snapshot.index)
 
-    def _take_view(self, on_view: ViewHandler) -> None:
-        view: View | BaseException
+    def _capture_snapshot(self, on_captured: CaptureHandler) -> None:
+        state: CapturedState | BaseException
         try:
-            view = self._state_machine.snapshot()
+            state = self._state_machine.snapshot()
         except Exception as error:
-            view = error
-        on_view(self._last_index, view)
+            state = error
+        on_captured(self._last_index, state)

@@ -35,7 +35,7 @@ class _NoStateMachine(StateMachineBase):
         """Ignore the entries."""
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Do nothing: there is no state."""
+        """Do nothing, since this state machine is stateless."""
 
 
 def open_persistence(settings: Settings, *, fs: FileSystem = OS_FILE_SYSTEM) -> PersistenceBase:
@@ -81,11 +81,11 @@ def build_peer(
     this call blocks until it has fetched them from the other peers.
 
     Args:
-        settings: The settings of the peer.
+        settings: The peer settings.
         state_machine: Creates the state machine. The default only broadcasts entries, if a broadcast URL is set.
         persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
         log: Opens the log. The default is `FileLog`.
-        random: The source of randomness, as for election timeouts.
+        random: The random generator, used for election timeouts, for example.
         stopped: Polled during a log repair, which it aborts by returning True.
 
     Returns:
@@ -108,14 +108,13 @@ def build_peer(
         if entries.last_index > 0 and state.current_term == 0:
             raise ConfigurationError(
                 f"{settings.data.raft_path} has no term, although the log has entries up to {entries.last_index}; "
-                "without it the peer could vote twice. Restore the file; if it is lost, delete the whole data "
-                "directory, and the peer copies the log from the others"
+                "restore the file or, if it is lost, delete the whole data directory to resync from the other peers"
             )
         machine = state_machine(settings)
         if not isinstance(machine, StateMachineBase):
             raise ConfigurationError(
-                f"a state machine must be a zmqraft.api.StateMachineBase, not {type(machine).__name__}. For one with "
-                "coroutines, use zmqraft.asyncio.build_peer"
+                f"a state machine must be a zmqraft.api.StateMachineBase, not {type(machine).__name__}. For async "
+                "methods, use zmqraft.asyncio.build_peer"
             )
         stack.callback(machine.close)
         resources = contextlib.ExitStack()
@@ -141,7 +140,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         return settings
     stored = ClusterConfiguration.from_value(state.peers).urls
     path = settings.data.raft_path
-    # Identified data needs no overlap, because all configured peers may have been replaced since.
+    # Skip this check if the state file records its owner, because all configured peers may have been replaced since.
     if not state.is_identified and not set(stored) & {settings.id, *(peer.id for peer in settings.peers)}:
         raise ConfigurationError(
             f"{path} belongs to another cluster: its peers are {', '.join(sorted(stored))}, but the configuration "
@@ -149,8 +148,8 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         )
     own, known_url = settings.own_address, stored.get(settings.id)
     if own is not None and known_url is not None and _has_moved(known_url, own.url):
-        # The configured list is newer than the stored one. If the whole cluster has moved, the members can find each
-        # other only through this list: updating the stored one would require a leader.
+        # The configured list is newer than the stored configuration. If the whole cluster has moved, the members can
+        # find each other only through this list: updating the stored configuration would require a leader.
         address = split_key(own.url)[0]
         logger.warning(
             "%s starts at %s, as in its configuration file, but its stored address is %s. If it has moved, update the "
@@ -161,16 +160,16 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         )
         moved = {stored[peer.id]: peer.url for peer in settings.peers if peer.id in stored}
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
-    if different := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
+    if mismatched_ids := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
         logger.warning(
             "these members are missing from the peer list or have other URLs: %s. Editing the list only adds peers. "
             "To see the members, run: zmqraft member list -c FILE",
-            ", ".join(sorted(different)),
+            ", ".join(sorted(mismatched_ids)),
         )
     if own is not None and split_key(known_url or own.url)[0] not in (split_key(own.url)[0], own.plain):
         raise ConfigurationError(
             f"the url of peer {settings.id!r} is {known_url} in {path}, but {own.url} in the configuration. "
-            "Only a peer that keeps its key can change its url: add a new peer under a new id, and remove this one"
+            "A url can change only if the key stays the same; replace this peer with a new id instead"
         )
     return settings
 

@@ -2,12 +2,12 @@
 
 The peer keeps serving clients during all steps:
 
-1. The state machine returns a view of its state, between two batches, in the applying thread.
-2. A background thread writes the view to a snapshot, with the configuration and the request ids at its index. An
-   external snapshot is copied here instead.
-3. Unless forced, the compaction is deferred while a consumer needs the entries and the log is within its size limit. If
+1. The state machine captures its state between two batches.
+2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
+For an external snapshot, it copies the file instead. 3. Unless forced, the compaction is deferred while a consumer
+needs the entries and the log is within its size limit. If
    a member may be a zmq-raft peer, it is also deferred, even across restarts, until all request ids up to its index
-   have expired (the prune index). Such a peer does not receive the ids with a snapshot, and could apply a retried
+   have expired (the prune index). A zmq-raft peer does not receive the ids with a snapshot, and could apply a retried
    update twice.
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
@@ -36,7 +36,7 @@ from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.runtime.applier import ViewHandler
+from zmqraft.server.runtime.applier import CaptureHandler
 from zmqraft.storage import SnapshotFile
 
 logger = logging.getLogger(__name__)
@@ -47,9 +47,9 @@ _CHECK_INTERVAL = 1.0
 _RETRY_DELAY = 60.0
 #: The size of each write to a snapshot, in bytes.
 _CHUNK_SIZE = 1 << 18
-#: After at least `_WORK_MIN` seconds of work, the writer pauses for `_PAUSE_RATIO` times as long, up to
-#: `Limits.snapshot_pause_max`.
+#: Minimum seconds of snapshot writing between pauses.
 _WORK_MIN = 0.0005
+#: Ratio of pause time to writing time. A pause is capped at `Limits.snapshot_pause_max`.
 _PAUSE_RATIO = 2.0
 #: The number of request ids copied per iteration, which takes about a millisecond.
 _IDS_PER_ITERATION = 32768
@@ -60,8 +60,8 @@ _Result = TypeVar("_Result")
 class CompactionHost(Protocol):
     """The services that a `Compactor` requires from its peer. All callbacks run in the peer's thread."""
 
-    def take_view(self, on_view: ViewHandler) -> None:
-        """See `Applier.take_view`."""
+    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
+        """See `Applier.capture_snapshot`."""
 
     def in_background(
         self,
@@ -71,11 +71,11 @@ class CompactionHost(Protocol):
     ) -> None:
         """Queue ``work`` for the background thread, and then call one of the callbacks."""
 
-    def compacted(self, index: int) -> None:
+    def on_compacted(self, index: int) -> None:
         """Report that the log now starts after ``index``."""
 
 
-class _NotYetError(ValueError):
+class _DeferredError(ValueError):
     """A snapshot cannot be installed yet."""
 
 
@@ -88,7 +88,7 @@ class _Job:
     """One compaction and the futures that await it. With ``force``, it is never deferred."""
 
     force: bool = False
-    #: Use the snapshot file at ``data.compact.install`` instead of the state machine.
+    #: Whether to use the snapshot file at ``data.compact.install`` instead of the state machine.
     install: bool = False
     futures: list[Future[int]] = field(default_factory=list)
     #: Whether a failure now would leave the disk in an unknown state, so that the peer must stop.
@@ -101,7 +101,7 @@ class _Job:
 
 
 #: A job's coroutine, which runs in the peer's thread. It yields a function to run in the background, or None to receive
-#: the last applied index and the view. It returns the index of the snapshot.
+#: the last applied index and the captured state. It returns the index of the snapshot.
 _Steps = Generator["Callable[[], Any] | None", Any, int]
 
 
@@ -123,10 +123,10 @@ class Compactor:
         self._host: CompactionHost
         # A complete snapshot whose compaction is deferred.
         self._deferred: SnapshotBase | None = None
-        self._searched = False
+        self._has_searched = False
         # The job in progress.
         self._job: _Job | None = None
-        self._check_at = -math.inf
+        self._next_check = -math.inf
         self._retry_at = -math.inf
         self._is_unsupported = False
         # The last rejection that was logged.
@@ -177,24 +177,24 @@ class Compactor:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
         if not self._engine.raft.is_admitted:
             return math.inf  # A snapshot includes the configuration, which is unknown before admission.
-        if self._job is None and (self._requests or now >= self._check_at):
-            self._check_at = now + _CHECK_INTERVAL
+        if self._job is None and (self._requests or now >= self._next_check):
+            self._next_check = now + _CHECK_INTERVAL
             self._engine.set_compaction_blocker(self._blocking_reason())
             self._begin_next(now)
-        return math.inf if self._job is not None else self._check_at + _CHECK_INTERVAL
+        return math.inf if self._job is not None else self._next_check + _CHECK_INTERVAL
 
     def _begin_next(self, now: float) -> None:
         deferred = self._deferred
-        if not self._searched:
-            self._begin(_Job(), self._find)
+        if not self._has_searched:
+            self._begin(_Job(), self._find_deferred)
         elif self._requests:
             with self._lock:
                 job = self._requests.popleft()
-            self._begin(job, self._install if job.install else self._compact_with_view)
+            self._begin(job, self._install if job.install else self._compact_from_state)
         elif deferred is not None and self._deferral_reason(deferred.index) is None:
             self._begin(_Job(), partial(self._replace_prefix, snapshot=deferred))
         elif deferred is None and self._is_due(now):
-            self._begin(_Job(), self._compact_with_view)
+            self._begin(_Job(), self._compact_from_state)
         elif (remove := self._log.begin_prune(self._compact.keep_files)) is not None:
             self._begin(_Job(is_critical=True), partial(self._prune, remove=remove))
         elif self._compact.watch:
@@ -209,26 +209,26 @@ class Compactor:
         """Run a job until it finishes or has to wait for another thread."""
         try:
             work = resume()
-        except StopIteration as end:
+        except StopIteration as stop:
             self._job = None
             # Another job may be due.
-            self._check_at = -math.inf
+            self._next_check = -math.inf
             for future in job.futures:
-                future.set_result(end.value)
+                future.set_result(stop.value)
         except _RejectedError as error:
             self._job = None
             job.fail(error.__cause__ or error)
         except BaseException as error:
             if not job.is_critical and not job.futures:
                 logger.error("%s: cannot write a snapshot: %s", self._id, error, exc_info=error)
-                self._retry_at = self._check_at - _CHECK_INTERVAL + _RETRY_DELAY
+                self._retry_at = self._next_check - _CHECK_INTERVAL + _RETRY_DELAY
             self._job = None
             job.fail(error)
             if job.is_critical:
                 raise
         else:
             if work is None:
-                self._host.take_view(lambda *view: self._resume(job, steps, partial(steps.send, view)))
+                self._host.capture_snapshot(lambda *state: self._resume(job, steps, partial(steps.send, state)))
             else:
                 self._host.in_background(
                     work,
@@ -255,19 +255,19 @@ class Compactor:
         """Return why compaction up to ``index`` must be deferred, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
-        if behind := self._lagging_consumers(index):
-            return f"{' and '.join(behind)} must read the entries up to {index} first"
+        if lagging := self._lagging_consumers(index):
+            return f"{' and '.join(lagging)} must read the entries up to {index} first"
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} may run zmq-raft"
         return None
 
     def _lagging_consumers(self, index: int) -> list[str]:
-        """Return the consumers that need entries up to ``index``, or none if the retention limit is exceeded."""
-        behind = [name for name, at in self._engine.raft.configuration.consumers if at < index]
-        if behind and self._log.size_between(self._log.first_index, index) >= self._compact.consumer_bytes_max:
+        """Return the consumers that need entries up to ``index``, or [] if the retention limit is exceeded."""
+        lagging = [name for name, read_index in self._engine.raft.configuration.consumers if read_index < index]
+        if lagging and self._log.size_between(self._log.first_index, index) >= self._compact.consumer_bytes_max:
             return []
-        return behind
+        return lagging
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
@@ -279,10 +279,10 @@ class Compactor:
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    def _find(self, job: _Job) -> _Steps:
+    def _find_deferred(self, job: _Job) -> _Steps:
         """Look for a deferred snapshot from before the restart."""
         snapshot = yield self._log.find_snapshot
-        self._searched = True
+        self._has_searched = True
         if snapshot is not None and snapshot.index > self._log.snapshot.index:
             self._deferred = snapshot
         return self._log.snapshot.index
@@ -291,20 +291,20 @@ class Compactor:
         yield remove
         return self._log.snapshot.index
 
-    def _compact_with_view(self, job: _Job) -> _Steps:
+    def _compact_from_state(self, job: _Job) -> _Steps:
         if self._deferred is not None and not job.force:
             # If every request replaced the deferred snapshot, none would ever become old enough.
             return self._deferred.index
-        index, view = yield None
-        if isinstance(view, BaseException):
-            raise view
-        if view is None:
+        index, state = yield None
+        if isinstance(state, BaseException):
+            raise state
+        if state is None:
             self._is_unsupported = True
             reason = "the log cannot be compacted: the state machine does not implement snapshot()"
             self._reject(job, ConfigurationError(reason), logging.ERROR)
         if index <= self._log.snapshot.index:
             return self._log.snapshot.index
-        return (yield from self._write(job, index, view))
+        return (yield from self._write(job, index, state))
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
         """Return the request ids up to ``index``. There may be millions, so the copy spans several iterations."""
@@ -316,13 +316,13 @@ class Compactor:
         packed: bytes = yield lambda: b"".join(parts)
         return packed
 
-    def _write(self, job: _Job, index: int, view: bytes | Iterable[bytes]) -> _Steps:
+    def _write(self, job: _Job, index: int, state: bytes | Iterable[bytes]) -> _Steps:
         context = yield from self._context_at(index)
         if index <= self._log.snapshot.index:
             # The leader installed a later snapshot in the meantime.
             return self._log.snapshot.index
         write = self._log.begin_snapshot(index, context)
-        snapshot = yield lambda: write(rechunk(view, self._make_throttle()))
+        snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
         self._deferred = snapshot
         if job.force or (reason := self._deferral_reason(index)) is None:
             return (yield from self._replace_prefix(job, snapshot))
@@ -336,12 +336,12 @@ class Compactor:
         except ValueError as error:
             self._deferred = None
             self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
-        for name, at in self._engine.raft.configuration.consumers:
-            if at < snapshot.index:
+        for name, read_index in self._engine.raft.configuration.consumers:
+            if read_index < snapshot.index:
                 logger.warning(
                     "%s: deleting the entries %d to %d, which the consumer %s has not read",
                     self._id,
-                    max(at + 1, self._log.first_index),
+                    max(read_index + 1, self._log.first_index),
                     snapshot.index,
                     name,
                 )
@@ -352,7 +352,7 @@ class Compactor:
             self._base = configuration_at(snapshot.index, self._log, self._base)
             self._engine.compact(snapshot)
             logger.info("%s: compacted the log up to entry %d", self._id, snapshot.index)
-            self._host.compacted(snapshot.index)
+            self._host.on_compacted(snapshot.index)
         self._deferred = None
         index = self._log.snapshot.index
         if job.install:
@@ -361,78 +361,84 @@ class Compactor:
 
     def _make_throttle(self) -> Callable[[], None]:
         """Return a pause function for `rechunk` that yields the disk and the GIL, and aborts if the peer closes."""
-        began, pause_max = time.monotonic(), self._engine.limits.snapshot_pause_max
+        started_at, pause_max = time.monotonic(), self._engine.limits.snapshot_pause_max
 
         def throttle() -> None:
-            nonlocal began
-            worked = time.monotonic() - began
-            pause = min(worked * _PAUSE_RATIO, pause_max) if worked >= _WORK_MIN else 0.0
+            nonlocal started_at
+            elapsed = time.monotonic() - started_at
+            pause = min(elapsed * _PAUSE_RATIO, pause_max) if elapsed >= _WORK_MIN else 0.0
             if self._closed.wait(pause):
                 raise ClosedError(f"peer {self._id} is closed")
             if pause:
-                began = time.monotonic()
+                started_at = time.monotonic()
 
         return throttle
 
     def _context_at(self, index: int) -> Generator[Callable[[], Any] | None, Any, SnapshotContext]:
-        at, configuration = self._engine.raft.configurations.base
-        if at == 0:
+        config_index, configuration = self._engine.raft.configurations.base
+        if config_index == 0:
             # A peer that started without data learns the initial members only on admission.
             self._base = (configuration, 0)
-        configuration, at = configuration_at(index, self._log, self._base)
+        configuration, config_index = configuration_at(index, self._log, self._base)
         peers: PeersValue | None = configuration.to_value()
         if configuration is self._base[0] and not self._engine.raft.is_configuration_known:
-            # The previous snapshot had no configuration, so this one must not claim to know it.
-            peers, at = None, 0
+            # The previous snapshot had no configuration, so the new snapshot must omit it too.
+            peers, config_index = None, 0
         request_ids = yield from self._pack_requests(index)
         # Read this last, to account for ids that were evicted during the copy.
         expired_until = self._log.requests_expired_until
-        return SnapshotContext(peers, at, request_ids, expired_until, is_zmqraft=not self._engine.zmq_raft_members())
+        return SnapshotContext(
+            peers, config_index, request_ids, expired_until, is_zmqraft=not self._engine.zmq_raft_members()
+        )
 
     # --- external snapshots -------------------------------------------------------------------------------------------
 
     def _install(self, job: _Job) -> _Steps:
         try:
-            found: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._external_path)
-            index, term, _ = found
+            header: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._external_path)
+            index, term, _ = header
             if (index, term) == (self._log.snapshot.index, self._log.snapshot.term):
                 # Already installed: a crash prevented the deletion of the file.
                 yield self._remove_external
                 return index
             self._check_external(index, term, force=job.force)
         except (FileNotFoundError, NotADirectoryError):
-            self._reject(job, FileNotFoundError(f"there is no snapshot at {self._external_path}"), logging.DEBUG)
+            self._reject(job, FileNotFoundError(f"no snapshot found at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
-            self._reject(job, error, logging.DEBUG if isinstance(error, _NotYetError) else logging.WARNING)
+            self._reject(job, error, logging.DEBUG if isinstance(error, _DeferredError) else logging.WARNING)
         return (yield from self._write(job, index, self._external_chunks(index)))
 
     def _external_chunks(self, index: int) -> Iterator[bytes]:
         with contextlib.closing(SnapshotFile.open(self._external_path)) as external:
             if external.index != index:
-                raise StorageError(f"{self._external_path} has changed in the meantime; trying again")
+                raise StorageError(f"{self._external_path} changed during the installation; retrying")
             yield from external.chunks(_CHUNK_SIZE)
 
     def _check_external(self, index: int, term: int, *, force: bool) -> None:
         """Raise ValueError if the external snapshot cannot be installed, or _NotYetError if it must be deferred."""
-        log, where = self._log, f"{self._external_path} (index {index})"
+        log, description = self._log, f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
-            raise ValueError(f"{where} is not newer than the log's snapshot (index {log.snapshot.index})")
+            raise ValueError(f"{description} is not newer than the log's snapshot (index {log.snapshot.index})")
         if index > self._engine.last_applied:
-            raise _NotYetError(f"{where} must wait until this peer has applied more than {self._engine.last_applied}")
+            raise _DeferredError(
+                f"{description} must wait until this peer has applied more than {self._engine.last_applied}"
+            )
         if (own_term := log.term_at(index)) != term:
-            raise ValueError(f"{where} belongs to another log: its last entry has term {term}, here it has {own_term}")
+            raise ValueError(
+                f"{description} belongs to another log: it has term {term}, but the local entry has term {own_term}"
+            )
         if not force and (reason := self._deferral_reason(index)) is not None:
-            raise _NotYetError(f"{where} must wait: {reason}")
+            raise _DeferredError(f"{description} must wait: {reason}")
 
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
             self._external_path.unlink()
 
 
-def rechunk(view: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda: None) -> Iterator[bytes]:
-    """Regroup a view into chunks of a suitable size for one write, calling ``throttle`` frequently."""
+def rechunk(state: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda: None) -> Iterator[bytes]:
+    """Regroup snapshot data into chunks of a suitable size for one write, calling ``throttle`` frequently."""
     buffer = bytearray()
-    for chunk in [view] if isinstance(view, (bytes, bytearray, memoryview)) else view:
+    for chunk in [state] if isinstance(state, (bytes, bytearray, memoryview)) else state:
         for start in range(0, len(chunk), _CHUNK_SIZE):
             part = chunk[start : start + _CHUNK_SIZE] if len(chunk) > _CHUNK_SIZE else chunk
             if len(buffer) + len(part) > _CHUNK_SIZE:
@@ -448,13 +454,15 @@ def rechunk(view: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda
 def configuration_at(
     index: int, log: LogBase, base: tuple[ClusterConfiguration, int]
 ) -> tuple[ClusterConfiguration, int]:
-    """Return the configuration and its index at a committed ``index``. ``base`` is the one that precedes the log."""
-    for at in reversed(log.config_indexes()):
-        if at <= index:
-            return ClusterConfiguration.from_value(decode_json(log.read(at, at, 0).payload(0))), at
-    if base[1] == 0 and (later := log.config_indexes()):
-        # A peer that has started without data has only its own list as the base, which may have been edited.
-        change, _ = configuration_at(later[0], log, base)
+    """Return the configuration and its index at a committed ``index``. ``base`` precedes the log's first entry."""
+    for config_index in reversed(log.config_indexes()):
+        if config_index <= index:
+            return ClusterConfiguration.from_value(
+                decode_json(log.read(config_index, config_index, 0).payload(0))
+            ), config_index
+    if base[1] == 0 and (config_indexes := log.config_indexes()):
+        # If the peer started without data, the base is its ``peers`` setting, which may have been edited.
+        change, _ = configuration_at(config_indexes[0], log, base)
         if change.is_joint or change.consumers:  # Otherwise, `zmqraft data recover` may have written it.
             return ClusterConfiguration(change.old or change.peers), 0
     return base

@@ -1,7 +1,7 @@
 """Updates submitted through a peer in this process, and the results from its state machine.
 
-An update goes to the leader over the network, like that of any client, even if this peer is the leader. Its result is
-the local state machine's return value for the entry. While no such update is pending, applying entries has no extra
+An update goes to the leader over the network, like any client's update, even if this peer is the leader. Its result is
+the local state machine's return value for the entry. While no local update is pending, applying entries has no extra
 cost.
 """
 
@@ -35,19 +35,20 @@ class _LocalUpdate:
 
     request_id: bytes
     future: Future[Any] = field(default_factory=Future)
-    #: Whether the entry was applied locally after the call, and its result.
+    #: Whether the entry was applied locally after the call.
     is_applied: bool = False
+    #: The state machine's return value for the entry.
     result: Any = None
 
 
 class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
-    """A separate singleton context for internal clients. The application may exhaust or terminate the global one."""
+    """A singleton context for internal clients, since the application may exhaust or terminate the global context."""
 
     _instance = None
 
 
 class InternalClient(ZmqRaftClient):
-    """A client inside a peer. The peer feeds it leader and membership changes, which it learns of earlier.
+    """A client inside a peer, which learns of leader and membership changes directly from that peer.
 
     ``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`.
     """
@@ -64,15 +65,15 @@ class InternalClient(ZmqRaftClient):
         self._session.cluster_id = cluster_id
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """Update the members, as ``(id, url)`` pairs, and switch to the leader if there is one."""
+        """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known."""
         self._driver.call(partial(self._session.follow, leader_id, peers))
 
 
 class LocalUpdates:
     """Tracks local updates and reads until they are applied.
 
-    Thread-safe, but only the applying thread may call `applied` and `restored`. ``cluster_id`` returns the id of the
-    peer's cluster, so that updates are never sent to another one.
+    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`. ``cluster_id`` returns the id of the
+    peer's cluster, so that updates are never sent to another cluster.
     """
 
     def __init__(
@@ -100,12 +101,12 @@ class LocalUpdates:
         with self._lock:
             self._updates.setdefault(update.request_id, []).append(update)
         try:
-            committing = client.submit_update(data, request_id=update.request_id, timeout=timeout)
+            commit_future = client.submit_update(data, request_id=update.request_id, timeout=timeout)
         except BaseException:
             self._discard(update)
             raise
-        update.future.add_done_callback(lambda future: committing.cancel() if future.cancelled() else None)
-        committing.add_done_callback(lambda future: self._committed(update, future))
+        update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
+        commit_future.add_done_callback(lambda future: self._on_committed(update, future))
         return update.future
 
     def wait_applied(self, index: int) -> Future[int]:
@@ -121,13 +122,13 @@ class LocalUpdates:
     def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
         future: Future[int] = Future()
-        reading = self._open_client().submit_read_index(timeout=timeout)
-        future.add_done_callback(lambda ended: reading.cancel() if ended.cancelled() else None)
-        reading.add_done_callback(lambda read: self._confirmed(future, read))
+        read_future = self._open_client().submit_read_index(timeout=timeout)
+        future.add_done_callback(lambda done: read_future.cancel() if done.cancelled() else None)
+        read_future.add_done_callback(lambda done: self._on_read_index(future, done))
         return future
 
-    def cluster_changed(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
-        """Redirect in-flight and future requests to the leader, if there is one. Called in the peer's thread.
+    def on_cluster_change(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
+        """Redirect in-flight and future requests to the leader, if it is known. Called in the peer's thread.
 
         ``peer_urls`` holds the current members, because the peers in the settings may all have been removed.
         """
@@ -138,7 +139,7 @@ class LocalUpdates:
             with contextlib.suppress(ClosedError):
                 client.follow(leader_id, [*peer_urls.items()])
 
-    def applied(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
+    def on_apply(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
         """Record an applied batch and the state machine's results, if any."""
         # Store the results first, so that a thread that sees the new index also sees them.
         if self._updates:
@@ -148,7 +149,7 @@ class LocalUpdates:
         if self._waiters:
             self._wake()
 
-    def restored(self, index: int) -> None:
+    def on_restore(self, index: int) -> None:
         """Record that a snapshot has replaced entries that were never applied."""
         self.last_applied = index
         if self._waiters:
@@ -208,17 +209,17 @@ class LocalUpdates:
 
     # --- in the client's thread -------------------------------------------------------------------------------------
 
-    def _committed(self, update: _LocalUpdate, committing: Future[int]) -> None:
+    def _on_committed(self, update: _LocalUpdate, commit_future: Future[int]) -> None:
         try:
-            index = committing.result()
+            index = commit_future.result()
             self.wait_applied(index).add_done_callback(lambda applied: self._finish(update, index, applied))
         except Exception as error:
             self._discard(update)
             _fail(update.future, self._closed_error() if self._closed else error)
 
-    def _confirmed(self, future: Future[int], reading: Future[int]) -> None:
+    def _on_read_index(self, future: Future[int], read_future: Future[int]) -> None:
         try:
-            self.wait_applied(reading.result()).add_done_callback(lambda applied: _copy(applied, future))
+            self.wait_applied(read_future.result()).add_done_callback(lambda applied: _copy(applied, future))
         except Exception as error:
             _fail(future, self._closed_error() if self._closed else error)
 

@@ -1,10 +1,11 @@
-"""Operations on the data of a stopped peer: compaction, skipping entries, and forcing a new membership.
+"""Operations on a stopped peer's data: compaction, skipping entries, and forcing a new membership.
 
 Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
 
 - The survivor's uncommitted entries become committed, and entries that only the other peers had are lost.
-- The other peers must never rejoin with their data. The new configuration has a term far above any that they have seen,
-  so that none of their entries can appear to follow it.
+- The other peers must never rejoin with their data. The new configuration's term is the survivor's term plus 1000, so
+  that their entries are unlikely to be mistaken for later entries. This is only a safety margin: the other peers may
+  have reached a higher term.
 """
 
 from __future__ import annotations
@@ -40,15 +41,15 @@ from zmqraft.storage.log.snapshots import NEXT_SUFFIX
 
 _T = TypeVar("_T")
 
-#: How far the new term exceeds the last local one. The other peers may have advanced without this one.
+#: Number of terms added to the local term, since the other peers may have reached higher terms.
 _TERM_MARGIN = 1000
 
 
 def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
-    """Raise ConfigurationError if there is no log, since opening it would create one."""
+    """Raise ConfigurationError if the log is missing, since opening it would create an empty log."""
     with wrap_os_errors(f"read {data.log_path}"):
         if not LogDirectory(fs, str(data.log_path)).index_files():
-            raise ConfigurationError(f"there is no log at {data.log_path}; check the data directory of the peer")
+            raise ConfigurationError(f"no log found at {data.log_path}; check the data directory")
 
 
 def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> int:
@@ -63,12 +64,12 @@ def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) ->
 
 @dataclass(frozen=True)
 class Compaction:
-    """The result of a compaction: the current snapshot, whether it is new, and the obsolete files."""
+    """The result of a compaction: the current snapshot, whether it was just created, and the obsolete files."""
 
     index: int
     term: int
     size: int
-    is_new: bool
+    created: bool
     removable_files: list[str]
 
 
@@ -103,10 +104,10 @@ def load_class(name: str, base: type[_T]) -> type[_T]:
         module = _load_file(module_name) if module_name.endswith(".py") else importlib.import_module(module_name)
     except (ImportError, OSError) as error:
         raise ConfigurationError(f"cannot load {name!r}: {error}") from error
-    found = getattr(module, class_name, None)
-    if not isinstance(found, type) or not issubclass(found, base):
+    loaded_class = getattr(module, class_name, None)
+    if not isinstance(loaded_class, type) or not issubclass(loaded_class, base):
         raise ConfigurationError(f"{name!r} is not a class derived from {base.__name__}")
-    return found
+    return loaded_class
 
 
 def _load_file(path: str) -> ModuleType:
@@ -131,9 +132,9 @@ def compact_offline(
     """Compact the log of a stopped peer.
 
     Args:
-        settings: The settings of the peer.
+        settings: The peer settings.
         make_machine: Creates the state machine.
-        index: A committed index to compact up to. Defaults to the last one known to be committed.
+        index: A committed index to compact up to. Defaults to the last index known to be committed.
         force: Compact beyond the prune index.
         prune: Delete obsolete files.
 
@@ -151,52 +152,48 @@ def compact_offline(
         stack.enter_context(lock_directory(settings.data.directory))
         log = stack.enter_context(contextlib.closing(open_log(settings)))
         machine = stack.enter_context(contextlib.closing(make_machine()))
-        committed = _last_committed(settings, log, machine) if index is None else index
-        if not log.snapshot.index <= committed <= log.last_index:
-            raise ConfigurationError(
-                f"index {committed} is outside of the log, which has entries {log.first_index} to {log.last_index}"
-            )
-        target = committed if force else min(committed, log.prune_index)
-        is_new = target > log.snapshot.index
-        if is_new:
+        commit_index = _last_committed(settings, log, machine) if index is None else index
+        if not log.snapshot.index <= commit_index <= log.last_index:
+            raise ConfigurationError(f"index {commit_index} is out of range [{log.snapshot.index}, {log.last_index}]")
+        target = commit_index if force else min(commit_index, log.prune_index)
+        created = target > log.snapshot.index
+        if created:
             _compact(settings, log, machine, target)
         files = log.removable_files()
         if prune and (remove := log.begin_prune()) is not None:
             remove()
-        return Compaction(log.snapshot.index, log.snapshot.term, log.snapshot.size, is_new, files)
+        return Compaction(log.snapshot.index, log.snapshot.term, log.snapshot.size, created, files)
 
 
 def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase) -> int:
     """Return the last index known to be committed, because a snapshot must not cover uncommitted entries."""
     # Applied entries are committed, and so is the whole log of a single-member cluster.
-    known = max(log.snapshot.index, machine.last_applied, min(_stored_last_applied(settings.data), log.last_index))
+    index = max(log.snapshot.index, machine.last_applied, min(_stored_last_applied(settings.data), log.last_index))
     with contextlib.closing(open_persistence(settings)) as persistence:
         members = recover_configurations(settings, log, persistence).current.urls
     if set(members) == {settings.id}:
         return log.last_index
-    if known == log.snapshot.index and log.last_index > known:
+    if index == log.snapshot.index and log.last_index > index:
         raise ConfigurationError(
-            f"it is not known which of the entries {log.first_index} to {log.last_index} are committed; name an index "
-            "that the cluster has applied (see zmqraft status)"
+            f"commit index unknown (log range {log.first_index} to {log.last_index}); pass --index with an applied "
+            "index from `zmqraft status`"
         )
-    return known
+    return index
 
 
 def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index: int) -> None:
     if machine.last_applied > index:
-        raise ConfigurationError(
-            f"the state machine has applied entries up to {machine.last_applied}, and cannot go back to {index}"
-        )
+        raise ConfigurationError(f"compaction index {index} is below the last applied index {machine.last_applied}")
     with contextlib.closing(open_persistence(settings)) as persistence:
         term = persistence.current_term
-        at, configuration = recover_configurations(settings, log, persistence).base
+        config_index, configuration = recover_configurations(settings, log, persistence).base
     log.feed_state_machine(GuardedStateMachine(machine, settings.data.directory), index, term)
-    view = machine.snapshot()
-    if view is None:
+    state = machine.snapshot()
+    if state is None:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
-    members, at = configuration_at(index, log, (configuration, at))
-    context = SnapshotContext(members.to_value(), at, log.packed_requests(index), log.requests_expired_until)
-    snapshot = log.begin_snapshot(index, context)(rechunk(view))
+    members, config_index = configuration_at(index, log, (configuration, config_index))
+    context = SnapshotContext(members.to_value(), config_index, log.packed_requests(index), log.requests_expired_until)
+    snapshot = log.begin_snapshot(index, context)(rechunk(state))
     log.sync()
     log.begin_compaction(snapshot)()
     log.compact(snapshot)
@@ -232,17 +229,17 @@ def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
 def _find_entry(log: FileLog, index: int) -> LogEntry:
     if index > log.last_index:
         raise ConfigurationError(
-            f"entry {index} is not in the log at {log.path}, which ends with entry {log.last_index}. If other peers "
-            "fail on it, skip it there and start all peers: this one will receive the entry and fail; then skip it here"
+            f"entry {index} is beyond the last index {log.last_index} of {log.path}; retry after this peer has "
+            "received the entry (see docs/troubleshooting.md)"
         )
     if index <= log.snapshot.index:
         raise ConfigurationError(
-            f"entry {index} cannot be skipped: the state machine of this peer starts from a snapshot of entry "
-            f"{log.snapshot.index}, which contains it. If other peers fail on the entry, delete the data of this one"
+            f"entry {index} is already in the snapshot at index {log.snapshot.index} and cannot be skipped; if other "
+            "peers fail on the entry, delete this peer's data"
         )
     entry = log.read(index, index, 1).entry(0)
     if entry.type is not EntryType.STATE:
-        raise ConfigurationError(f"{describe_entry(entry)} cannot be skipped: only updates of clients can")
+        raise ConfigurationError(f"{describe_entry(entry)} cannot be skipped: it is not a client update")
     return entry
 
 
@@ -254,26 +251,27 @@ class RecoveryPlan:
     """The changes that a recovery would make, for the operator to confirm."""
 
     peer_id: str
-    #: The current configuration, which may be joint, and the new one.
-    before: ClusterConfiguration
-    after: ClusterConfiguration
+    #: The current configuration, which may be joint.
+    old: ClusterConfiguration
+    #: The configuration to force.
+    new: ClusterConfiguration
     #: The index of the entry with the current configuration.
-    before_index: int
+    old_index: int
     last_index: int
     last_term: int
-    #: Entries up to this index are known to be committed. The status of later ones is unknown.
-    committed: int
+    #: The last index known to be committed. Later entries may be uncommitted.
+    commit_index: int
     #: The term of the new configuration.
     term: int
     #: The paths of the files that change.
     files: tuple[str, ...] = ()
-    #: The paths of snapshots that reject request ids up to a future time, which is reset to the present.
-    future_snapshots: tuple[str, ...] = ()
+    #: Snapshots whose request id expiry time is in the future (clock skew). Recovery resets it to the current time.
+    skewed_snapshots: tuple[str, ...] = ()
 
     @property
-    def is_new(self) -> bool:
+    def has_changes(self) -> bool:
         """Whether the plan changes anything."""
-        return self.before.is_joint or self.before.urls != self.after.urls or bool(self.future_snapshots)
+        return self.old.is_joint or self.old.urls != self.new.urls or bool(self.skewed_snapshots)
 
 
 @dataclass(frozen=True)
@@ -285,9 +283,9 @@ class Recovery:
     #: The last term of the log.
     term: int
     #: Whether the entry was appended by this recovery.
-    is_new: bool
+    appended: bool
     #: The backups, as ``(original, copy)`` paths.
-    copies: tuple[tuple[str, str], ...]
+    backups: tuple[tuple[str, str], ...]
 
 
 def recover_offline(
@@ -300,7 +298,7 @@ def recover_offline(
     """Force a new membership into the log of a stopped peer. Every file is backed up before it is modified.
 
     Args:
-        settings: The settings of the peer.
+        settings: The peer settings.
         peers: The new members as ``(id, url)`` pairs, or None for only this peer.
         confirm: Approves the plan. Not called if there is nothing to change.
         fs: The file system.
@@ -314,12 +312,12 @@ def recover_offline(
         StorageError: The data cannot be read or written.
     """
     if fs.kind(str(settings.data.raft_path)) != "file":
-        raise ConfigurationError(f"there is no data of peer {settings.id!r}: {settings.data.raft_path} is missing")
+        raise ConfigurationError(f"no data found for peer {settings.id!r}: {settings.data.raft_path} is missing")
     _check_log(settings.data, fs)
     with lock_directory(settings.data.directory, fs=fs):
         plan = _plan_recovery(settings, peers, fs)
-        if not plan.is_new:
-            return Recovery(plan.before_index, plan.last_term, False, ())
+        if not plan.has_changes:
+            return Recovery(plan.old_index, plan.last_term, False, ())
         return _execute_recovery(settings, plan, fs) if confirm(plan) else None
 
 
@@ -336,73 +334,70 @@ def _plan_recovery(settings: Settings, peers: Sequence[tuple[str, str]] | None, 
             history = recover_configurations(settings, log, state)
             plan = RecoveryPlan(
                 peer_id=settings.id,
-                before=history.current,
-                after=_new_configuration(settings, history.current, peers),
-                before_index=history.current_index,
+                old=history.current,
+                new=_new_configuration(settings, history.current, peers),
+                old_index=history.current_index,
                 last_index=log.last_index,
                 last_term=log.last_term,
-                committed=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
+                commit_index=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
                 term=max(state.current_term, log.last_term) + _TERM_MARGIN,
-                future_snapshots=_future_snapshots(settings.data, fs),
+                skewed_snapshots=_skewed_snapshots(settings.data, fs),
             )
     except StorageError as error:
         if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EROFS:
             raise ConfigurationError(
-                f"a crash has interrupted a change of {settings.data.log_path}, which only the peer can finish: start "
-                "it (without a majority, it can do no harm), stop it, and try again"
+                f"{settings.data.log_path} needs crash recovery; start the peer, stop it, and retry"
             ) from error
         raise
-    changed = [path for path in overlay.changed if fs.kind(path) == "file"]
-    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.future_snapshots])))
+    changed = [path for path in overlay.changed_paths if fs.kind(path) == "file"]
+    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.skewed_snapshots])))
 
 
-def _future_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
+def _skewed_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
     """Return the paths of the snapshots that would reject new request ids because a clock was ahead."""
-    found = []
+    paths = []
     for path in (str(data.snapshot_path), f"{data.snapshot_path}{NEXT_SUFFIX}"):
-        # Opening the log has verified the current snapshot, and the peer discards a corrupt pending one.
+        # Opening the log has verified the current snapshot, and the peer discards a corrupt pending snapshot.
         with (
             contextlib.suppress(FileNotFoundError, CorruptionError),
             contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
         ):
             if snapshot.requests_expired_until > fs.now_seconds() + 1:
-                found.append(path)
-    return tuple(found)
+                paths.append(path)
+    return tuple(paths)
 
 
 def _new_configuration(
-    settings: Settings, before: ClusterConfiguration, peers: Sequence[tuple[str, str]] | None
+    settings: Settings, old: ClusterConfiguration, peers: Sequence[tuple[str, str]] | None
 ) -> ClusterConfiguration:
     configured = settings.own_address
-    own_url = before.urls.get(settings.id) if configured is None else configured.url
+    own_url = old.urls.get(settings.id) if configured is None else configured.url
     if peers is None:
         # Prefer a configured URL, because the bind address may not be reachable.
         return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
     try:
-        after = ClusterConfiguration.from_value(list(peers))
+        new = ClusterConfiguration.from_value(list(peers))
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
-    if settings.id not in after:
-        members = ", ".join(sorted(after.urls))
+    if settings.id not in new:
+        members = ", ".join(sorted(new.urls))
+        raise ConfigurationError(f"the new membership must include {settings.id!r} (got: {members})")
+    if configured is not None and new.urls[settings.id] != configured.url:
         raise ConfigurationError(
-            f"this is the data of {settings.id!r}, so the new members must include it, not only {members}"
-        )
-    if configured is not None and after.urls[settings.id] != configured.url:
-        raise ConfigurationError(
-            f"the url of {settings.id!r} is {after.urls[settings.id]} in the list of new members, but {configured.url} "
+            f"the url of {settings.id!r} is {new.urls[settings.id]} in the list of new members, but {configured.url} "
             "in its settings; use the same url"
         )
-    return after
+    return new
 
 
 def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recovery:
     """Append the new configuration to the log, and then store it in the state file."""
-    copies = tuple((path, _back_up(settings, path, fs)) for path in plan.files)
-    for path in plan.future_snapshots:
-        with contextlib.closing(SnapshotFile.open(path, fs=fs)) as old:
-            context = replace(old.context, requests_expired_until=int(fs.now_seconds()) - 1)
-            SnapshotFile.create(path, old.index, old.term, old.chunks(), fs=fs, context=context).close()
-    peers, request_id = plan.after.to_value(), new_request_id(fs.now_seconds())
+    backups = tuple((path, _back_up(settings, path, fs)) for path in plan.files)
+    for path in plan.skewed_snapshots:
+        with contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot:
+            context = replace(snapshot.context, requests_expired_until=int(fs.now_seconds()) - 1)
+            SnapshotFile.create(path, snapshot.index, snapshot.term, snapshot.chunks(), fs=fs, context=context).close()
+    peers, request_id = plan.new.to_value(), new_request_id(fs.now_seconds())
     with (
         contextlib.closing(open_persistence(settings, fs=fs)) as state,
         contextlib.closing(open_log(settings, fs=fs)) as log,
@@ -416,11 +411,11 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) ->
         # This peer has written an entry in this term, so it must not vote for another peer in the same term.
         state.update_vote(plan.term, settings.id)
         state.update_admission(replace(AdmissionRecord.decode(state.admission), is_admitted=True).encode())
-    return Recovery(index, plan.term, True, copies)
+    return Recovery(index, plan.term, True, backups)
 
 
 def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     """Back up a file. Backups of log files go beside the log directory, which must contain nothing else."""
-    folder, log_path = PurePath(path).parent, settings.data.log_path
-    with wrap_os_errors(f"copy {path}, so nothing was changed"):
-        return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else folder))
+    directory, log_path = PurePath(path).parent, settings.data.log_path
+    with wrap_os_errors(f"back up {path} (no data was modified)"):
+        return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else directory))

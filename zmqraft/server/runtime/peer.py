@@ -1,4 +1,4 @@
-"""A running peer: `ZmqRaft` is the public interface, and `_PeerThread` hosts the loop with real sockets and clocks.
+"""A running peer: `ZmqRaft` is the public interface, and `_PeerThread` runs the loop with real sockets and clocks.
 
 The sockets and the engine are confined to the peer's thread. Other threads must use `ZmqRaft.call_soon`.
 """
@@ -34,7 +34,7 @@ from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import HostLoop
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
-from zmqraft.server.runtime.applier import Applier, ViewHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_state
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import LocalUpdates
@@ -48,7 +48,7 @@ from zmqraft.storage import OS_FILE_SYSTEM
 
 logger = logging.getLogger(__name__)
 
-#: How long a clean shutdown waits for the last replies to be sent.
+#: Milliseconds that a clean shutdown waits for the last replies to be sent.
 _CLOSE_LINGER_MS = 200
 #: Seconds that a closing leader waits for the leadership transfer.
 _TRANSFER_TIMEOUT = 1.0
@@ -84,7 +84,7 @@ class PeerProperties(ABC):
 
     @property
     def id(self) -> str:
-        """The id of the peer."""
+        """The peer id."""
         return self._running().settings.id
 
     @property
@@ -99,7 +99,7 @@ class PeerProperties(ABC):
 
     @property
     def leader_id(self) -> str | None:
-        """The id of the leader, or None if it is unknown."""
+        """The leader's id, or None if it is unknown."""
         return self._running().engine.raft.known_leader_id
 
     @property
@@ -148,15 +148,15 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     state machine must be restored from the snapshot, the constructor propagates its exceptions.
 
     Args:
-        settings: The settings of the peer.
+        settings: The peer settings.
         log: The log and its snapshot.
         persistence: Storage for the term, vote and configuration.
         state_machine: Applies the committed entries.
-        random: The source of randomness, as for election timeouts.
+        random: The random generator, used for election timeouts, for example.
         resources: Additional cleanup, run after the other components are closed.
 
     Attributes:
-        settings: The settings of the peer.
+        settings: The peer settings.
         state_machine: The state machine passed to the constructor.
 
     Raises:
@@ -185,7 +185,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         self.engine = self._host.engine
         self._lifecycle = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._error: BaseException | None = None
 
     def _running(self) -> ZmqRaft:
@@ -205,13 +205,13 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """
         if self._error is not None:
             return "failed"
-        if self._ended.is_set() or self._thread is None:
+        if self._stopped.is_set() or self._thread is None:
             return "closed"
         return self.engine.raft.role.value
 
     @property
     def catch_up_progress(self) -> CatchUpProgress | None:
-        """How much of the log a learner has fetched, or None for a member."""
+        """A learner's progress in fetching the log, or None for a member."""
         return self.engine.catch_up_progress
 
     @property
@@ -231,11 +231,11 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         raise_descriptor_limit()
         prepare_tracking()
         with self._lifecycle:
-            if self._thread is not None or self._ended.is_set():
+            if self._thread is not None or self._stopped.is_set():
                 raise ClosedError("this peer was already started; create a new one")
             self._thread = threading.Thread(target=self._run, name=f"zmqraft {self.id}", daemon=True)
             self._thread.start()
-        while not self.wait_ready(0.1) and not self._ended.is_set():
+        while not self.wait_ready(0.1) and not self._stopped.is_set():
             pass
         if not self.is_ready and self._error is not None:
             if isinstance(self._error, ZmqRaftError):
@@ -252,7 +252,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             thread = self._thread
         self._host.wake()
         if thread is None:
-            self._end()
+            self._finalize()
         elif thread is not threading.current_thread():
             thread.join()
 
@@ -265,7 +265,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         Returns:
             Whether the peer has stopped.
         """
-        return self._ended.wait(timeout)
+        return self._stopped.wait(timeout)
 
     def __enter__(self) -> ZmqRaft:
         try:
@@ -375,7 +375,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         If any member may be a zmq-raft peer, the future completes as soon as the snapshot is on disk, and the
         compaction is deferred until all request ids up to its index have expired (``requestIdTtl``). Otherwise that
         peer could receive the snapshot without the ids, and apply a retried update twice. A deferred snapshot survives
-        restarts, and no other is taken in the meantime.
+        restarts, and no other snapshot is taken in the meantime.
 
         Args:
             force: Do not defer the compaction.
@@ -398,8 +398,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
         Returns:
             A future for the index of the snapshot. In addition to the errors of `compact`, it fails with
-            `FileNotFoundError`, `CorruptionError` or `ValueError`. The last means that the snapshot belongs to another
-            log, covers entries that this peer has not applied, or covers entries that are still needed.
+            `FileNotFoundError`, `CorruptionError` or `ValueError`. `ValueError` means that the snapshot belongs to
+            another log, covers entries that this peer has not applied, or covers entries that are still needed.
 
         Raises:
             ClosedError: The peer has not been started.
@@ -426,7 +426,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         return self._wake_for(self._started().transfers.request(target_id))
 
     def status(self) -> Future[dict[str, Any]]:
-        """Collect the status of the peer.
+        """Collect the peer status.
 
         Returns:
             A future for the fields described in docs/monitoring.md, "Status". It stays pending while the peer is
@@ -448,15 +448,15 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
         self.on("close", fail)
         future.add_done_callback(lambda _: self.off("close", fail))
-        if self._thread is None or self._ended.is_set():
+        if self._thread is None or self._stopped.is_set():
             fail()
         else:
             self.call_soon(collect)
         return future
 
     def _started(self) -> _PeerThread:
-        """Return the host, or raise ClosedError before the start, when a request would never complete."""
-        if self._thread is None and not self._ended.is_set():
+        """Return the `_PeerThread`. Raise ClosedError before `start`, because a request would never complete."""
+        if self._thread is None and not self._stopped.is_set():
             raise ClosedError("the peer is not started: use it in a `with` block, or call `start`")
         return self._host
 
@@ -470,7 +470,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         except BaseException as error:
             self._fail(error)
         finally:
-            self._end()
+            self._finalize()
 
     def _fail(self, error: BaseException) -> None:
         self._error = error
@@ -482,8 +482,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             logger.critical("%s: stopped by an unexpected error", self.id, exc_info=error)
         self.emit("error", error)
 
-    def _end(self) -> None:
-        if self._ended.is_set():
+    def _finalize(self) -> None:
+        if self._stopped.is_set():
             return
         self._host.close()
         try:
@@ -491,7 +491,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         except Exception as error:
             if self._error is None:
                 self._fail(error)
-        self._ended.set()
+        self._stopped.set()
         self.emit("close")
 
 
@@ -543,17 +543,17 @@ class _PeerThread:
         self._publisher: BroadcastStateMachine | None = None
         if settings.broadcast.url is not None and not isinstance(machine, BroadcastStateMachine):
             self._publisher = BroadcastStateMachine.from_settings(settings)
-        for each in (machine, self._publisher):
-            if isinstance(each, BroadcastStateMachine):
-                each.dropped = self.engine.dropped
+        for component in (machine, self._publisher):
+            if isinstance(component, BroadcastStateMachine):
+                component.dropped = self.engine.dropped
         self._unpublished: deque[EntryBatch] = deque()
         #: Entries that predate the start are not published. Subscribers fetch them if necessary.
         self._published_index = log.last_index
-        self._is_preparing = False
+        self._is_preallocating = False
         # The last log index at the end of the previous iteration.
         self._previous_index = log.last_index
-        # When the maintenance in `tick` is next due.
-        self._tick_at = self._check_keys_at = -math.inf
+        # Deadlines for the periodic work in `tick`.
+        self._next_tick = self._next_key_check = -math.inf
         #: A copy for other threads, which must not read the request index concurrently.
         self.prune_index = log.prune_index
 
@@ -568,7 +568,7 @@ class _PeerThread:
 
     def _run_callbacks(self) -> bool:
         """Run the scheduled callbacks. Return whether clients now require a full iteration."""
-        self._tick_at = -math.inf
+        self._next_tick = -math.inf
         for _ in range(len(self._calls)):
             self._calls.popleft()()
         return self.engine.has_client_work
@@ -585,12 +585,14 @@ class _PeerThread:
                 self._guarded,
                 self.local_updates,
                 self.engine.last_applied,
-                self._applied if machine.inline else self._applied_in_thread,
-                self._state_machine_failed,
+                self._on_applied if machine.inline else self._on_applied_in_thread,
+                self._on_state_machine_error,
                 "" if machine.inline else f"{name} applier",
             )
             stack.callback(self._applier.close)
-            self._prepare_thread = stack.enter_context(contextlib.closing(BackgroundThread(f"{name} preallocation")))
+            self._preallocation_thread = stack.enter_context(
+                contextlib.closing(BackgroundThread(f"{name} preallocation"))
+            )
             self._sync_thread = stack.enter_context(contextlib.closing(BackgroundThread(f"{name} sync")))
             self._compaction_thread = BackgroundThread(f"{name} compaction")
             stack.callback(self._stop_compaction)
@@ -689,12 +691,12 @@ class _PeerThread:
     # --- entries ----------------------------------------------------------------------------------------------------
 
     def sync(self, sync: BackgroundSync) -> None:
-        def done() -> None:
+        def on_synced() -> None:
             now = time.monotonic()
             self.engine.counters.sync_seconds.add(now - sync.started_at)
             self.engine.writer.finish_sync(sync, now)
 
-        self._sync_thread.submit(sync.run, lambda _: self.call_soon(done), self._fail_soon)
+        self._sync_thread.submit(sync.run, lambda _: self.call_soon(on_synced), self._fail_soon)
 
     def _fail_soon(self, error: BaseException) -> None:
         """Stop the peer by raising an exception in its thread."""
@@ -713,17 +715,17 @@ class _PeerThread:
             self._unpublished.append(batch)
         self._applier.submit(batch, term)
 
-    def _applied(self, index: int) -> None:
+    def _on_applied(self, index: int) -> None:
         self.engine.on_apply(index)
         if self._publisher is not None:
             self._publish(self._publisher, index)
 
-    def _applied_in_thread(self, index: int) -> None:
+    def _on_applied_in_thread(self, index: int) -> None:
         """Report progress from the applier thread.
 
         Once everything is applied, a full iteration may be unnecessary; see `Engine.has_client_work`.
         """
-        self._calls.append(lambda: self._applied(index))
+        self._calls.append(lambda: self._on_applied(index))
         self.wake(index < self.engine.raft.commit_index)
 
     def _publish(self, publisher: BroadcastStateMachine, index: int) -> None:
@@ -731,11 +733,11 @@ class _PeerThread:
         while self._unpublished and self._unpublished[0].last_index <= index:
             batch = self._unpublished.popleft()
             if batch.last_index > self._published_index:
-                new = batch.slice(self._published_index + 1, batch.last_index)
-                publisher.apply_entries(new, self.engine.raft.current_term)
+                entries = batch.slice(self._published_index + 1, batch.last_index)
+                publisher.apply_entries(entries, self.engine.raft.current_term)
         publisher.skip(index)
 
-    def _state_machine_failed(self, error: BaseException) -> None:
+    def _on_state_machine_error(self, error: BaseException) -> None:
         if not isinstance(error, PeerFailedError):
             failure = PeerFailedError(f"the state machine failed to apply entries: {error!r}")
             failure.__cause__ = error
@@ -752,9 +754,9 @@ class _PeerThread:
     def on_changes(self, changes: Changes) -> None:
         """Propagate changes to the links, the keys, the state machine and the event callbacks."""
         raft = self.engine.raft
-        self._tick_at = -math.inf
+        self._next_tick = -math.inf
         if changes.leader or changes.configuration or changes.links:
-            self.local_updates.cluster_changed(raft.known_leader_id, self._settings.link_urls(self.engine.known_urls))
+            self.local_updates.on_cluster_change(raft.known_leader_id, self._settings.link_urls(self.engine.known_urls))
         if changes.leader:
             self._peer.emit("leader", raft.known_leader_id, raft.reason)
         if changes.links or changes.role:
@@ -780,42 +782,44 @@ class _PeerThread:
             moved, configuration = self._settings.moved_urls, self.engine.raft.configuration
             if moved and not configuration.is_joint:
                 # Drop the overrides that the cluster has adopted, because a member may move back.
-                for old in [old for old, new in moved.items() if new in configuration.urls.values()]:
-                    del moved[old]
+                for old_url in [
+                    old_url for old_url, new_url in moved.items() if new_url in configuration.urls.values()
+                ]:
+                    del moved[old_url]
 
     def tick(self, now: float) -> float:
         log, last_index = self.engine.log, self.engine.log.last_index
-        self._sockets.io_threads.iteration_finished(last_index - self._previous_index)
+        self._sockets.io_threads.update_policy(last_index - self._previous_index)
         self._previous_index = last_index
-        if log.needs_preallocation and not self._is_preparing:
-            self._is_preparing = True
+        if log.needs_preallocation and not self._is_preallocating:
+            self._is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
-            self._prepare_thread.submit(log.preallocate, self._prepared, self._prepared)
-        if now < self._tick_at:
-            return self._tick_at
-        self._tick_at = now + _TICK_INTERVAL
+            self._preallocation_thread.submit(log.preallocate, self._on_preallocated, self._on_preallocated)
+        if now < self._next_tick:
+            return self._next_tick
+        self._next_tick = now + _TICK_INTERVAL
         self.prune_index = log.prune_index
-        limits_at = self._sockets.enforce_limits(now)
-        if (authenticator := self._sockets.authenticator) is not None and now >= self._check_keys_at:
-            self._check_keys_at = now + _KEYS_INTERVAL
+        limits_deadline = self._sockets.enforce_limits(now)
+        if (authenticator := self._sockets.authenticator) is not None and now >= self._next_key_check:
+            self._next_key_check = now + _KEYS_INTERVAL
             authenticator.check()
             self._update_member_keys()
             if authenticator.rejected:
                 self.engine.dropped["refused connection"] = authenticator.rejected
         self.transfers.tick(now)
         deadlines = [self._state_machine.tick(now), self._publisher.tick(now) if self._publisher is not None else None]
-        deadlines += [self.compactor.tick(now), limits_at, now + _IDLE_INTERVAL]
-        deadline = min(each for each in deadlines if each is not None)
-        self._tick_at = min(self._tick_at, deadline)
+        deadlines += [self.compactor.tick(now), limits_deadline, now + _IDLE_INTERVAL]
+        deadline = min(due for due in deadlines if due is not None)
+        self._next_tick = min(self._next_tick, deadline)
         return deadline
 
-    def _prepared(self, _: object) -> None:
-        self._is_preparing = False
+    def _on_preallocated(self, _: object) -> None:
+        self._is_preallocating = False
 
     # --- CompactionHost ---------------------------------------------------------------------------------------------
 
-    def take_view(self, on_view: ViewHandler) -> None:
-        self._applier.take_view(lambda index, view: self.call_soon(lambda: on_view(index, view)))
+    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
+        self._applier.capture_snapshot(lambda index, state: self.call_soon(lambda: on_captured(index, state)))
 
     def in_background(
         self, work: Callable[[], _Result], on_done: Callable[[_Result], None], on_error: Callable[[BaseException], None]
@@ -826,5 +830,5 @@ class _PeerThread:
             lambda error: self.call_soon(lambda: on_error(error)),
         )
 
-    def compacted(self, index: int) -> None:
+    def on_compacted(self, index: int) -> None:
         self._peer.emit("compact", index)

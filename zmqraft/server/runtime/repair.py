@@ -4,9 +4,9 @@ The peer may have acknowledged a corrupt entry, so it must not vote, lead or ack
 what was committed at that index. It fetches the entries from the leader with RequestEntries (docs/protocol.md,
 "RequestEntries"), which zmq-raft leaders also support.
 
-If the committed entry matches the corrupt one, it is rewritten. If it differs, the corrupt entry was never committed,
-and the log is truncated there (`zmqraft.storage.recovery.repair`). If the leader has compacted the entries, its
-snapshot replaces them.
+If the committed entry matches the stored checksum, the corrupt entry is rewritten. Otherwise the corrupt entry was
+never committed, and the log is truncated there (`zmqraft.storage.recovery.repair`). If the leader has compacted the
+entries, its snapshot replaces them.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between attempts while the leader has not applied the entries.
 _RETRY_DELAY: Final = 0.2
-#: Seconds between checks for cancellation, and between progress messages.
+#: Seconds between checks for cancellation.
 _CHECK_INTERVAL: Final = 0.1
+#: Seconds between progress messages.
 _LOG_INTERVAL: Final = 10.0
 
 
@@ -56,24 +57,24 @@ def open_repaired(
         The open log.
 
     Raises:
-        CorruptionError: There is no other peer, the corruption is not confined to checksummed entries, or the entries
-            cannot be fetched.
+        CorruptionError: The cluster has no other peer, the corruption is not confined to checksummed entries, or the
+            entries cannot be fetched.
         StorageError: A disk operation failed.
         ClosedError: ``stopped`` returned True.
     """
     configuration = settings.peer_urls if state.peers is None else state.peers
     urls = settings.link_urls(ClusterConfiguration.from_value(configuration).urls)
-    others = {peer_id: url for peer_id, url in urls.items() if peer_id != settings.id}
+    peer_urls = {peer_id: url for peer_id, url in urls.items() if peer_id != settings.id}
     while True:
         try:
             return open_log(settings)
         except CorruptionError as error:
             with wrap_os_errors(f"repair {error.path}"):
                 corrupt = find_corrupt_entries(error)
-                if corrupt is None or not others:
+                if corrupt is None or not peer_urls:
                     raise
                 logger.error("%s: %s", settings.id, error)
-                _Repair(settings, state, others, corrupt, error).run(stopped)
+                _Repair(settings, state, peer_urls, corrupt, error).run(stopped)
 
 
 @dataclass
@@ -92,33 +93,33 @@ class _Repair:
         """Fetch and rewrite the entries. Raises ClosedError as soon as ``stopped`` returns True."""
         settings, self._next_index = self._settings, self._corrupt.first
         frame_size_max = max(ClientOptions.frame_size_max, settings.max_log_entry_data_size + ENTRY_HEADER_SIZE)
-        log_at = 0.0
+        next_log = 0.0
         with (
             InternalClient(
                 list(self._urls.items()), secret=settings.secret, keys=settings.keys, frame_size_max=frame_size_max
             ) as client,
             ThreadPoolExecutor(1, "zmqraft-repair") as executor,
         ):
-            # Entries from another cluster would look like proof that the local ones were never committed.
+            # Entries from another cluster would look like proof that the local entries were never committed.
             client.pin_cluster(self._state.cluster_id)
             # This may be the main thread, which must stay responsive to signals.
-            fetching = executor.submit(self._fetch_all, client)
+            future = executor.submit(self._fetch_all, client)
             while True:
-                if time.monotonic() >= log_at:
-                    log_at = time.monotonic() + _LOG_INTERVAL
+                if time.monotonic() >= next_log:
+                    next_log = time.monotonic() + _LOG_INTERVAL
                     logger.error(
-                        "%s: fetching entries %d to %d from the other peers; it neither votes nor leads until they are "
-                        "restored",
+                        "%s: fetching entries %d to %d from the other peers; this peer cannot vote or lead until the "
+                        "repair is complete",
                         settings.id,
                         self._next_index,
                         self._corrupt.last,
                     )
                 if stopped():
                     client.close()
-                if wait([fetching], _CHECK_INTERVAL).done:
+                if wait([future], _CHECK_INTERVAL).done:
                     break
         try:
-            fetching.result()
+            future.result()
         except ClosedError:
             raise ClosedError(f"peer {settings.id} was stopped before its log was repaired") from None
 
@@ -134,13 +135,13 @@ class _Repair:
         try:
             return self._fetch(client)
         except OutOfOrderError as error:
-            logger.warning("%s: the leader has sent the wrong entries; trying again: %s", self._settings.id, error)
+            logger.warning("%s: unexpected entries from the leader; retrying: %s", self._settings.id, error)
             return False
 
     def _fetch(self, client: InternalClient) -> bool:
         """Fetch the entries that the leader has applied. Return whether the repair is complete."""
         peer_id, corrupt = self._settings.id, self._corrupt
-        # Fetch the configuration first, because a snapshot must not replace the log without one.
+        # Fetch the configuration first, because a snapshot must not replace the log without it.
         configuration = client.request(Protocols.REQUEST_CONFIGURATION, True)[4:]
         count = corrupt.last - self._next_index + 1
         with client.request_entries(self._next_index - 1, count=count) as entries:
@@ -177,7 +178,7 @@ class _Repair:
             The writer for the chunks.
 
         Raises:
-            CorruptionError: The snapshot is not newer than the local one.
+            CorruptionError: The snapshot is not newer than the local snapshot.
             OutOfOrderError: The leader has taken a newer snapshot in the meantime.
         """
         if self._writer is not None:
@@ -205,7 +206,7 @@ class _Repair:
             record = AdmissionRecord.decode(self._state.admission)
             self._state.update_admission(replace(record, removed=sorted({*record.removed, *removed})).encode())
             if index != chunk.index:
-                raise OutOfOrderError(f"the request ids are those of the snapshot up to entry {index}")
+                raise OutOfOrderError(f"the request ids belong to another snapshot (index {index})")
         return begin_snapshot(self._settings.data, self._state, chunk.index, chunk.term, configuration, requests)
 
 

@@ -33,7 +33,7 @@ class SkippedEntries:
     path: Path
     #: The term of each skipped entry, by index. An entry with a different term at that index is not skipped.
     terms: dict[int, int] = field(default_factory=dict)
-    #: The first and last index of the batch that failed, until it has been applied. Its entries are applied one at a
+    #: The index range of the batch that failed, cleared once the batch is applied. Its entries are applied one at a
     #: time, so that the next failure identifies the entry.
     suspects: tuple[int, int] = (0, 0)
 
@@ -51,7 +51,7 @@ class SkippedEntries:
             raise StorageError(f"cannot read {path}: {describe(error)}") from error
         except (ValueError, TypeError, KeyError) as error:
             raise CorruptionError(
-                f"{path} is corrupt: replace it with that of another peer, or delete it if no other peer has one",
+                f"{path} is corrupt; copy it from another peer, or delete it if no other peer has the file",
                 path=str(path),
             ) from error
 
@@ -101,14 +101,14 @@ class GuardedStateMachine(StateMachineBase):
             result = self._apply(entries.slice(index, index), term)
             results.extend([None] if result is None else result)
         if entries.last_index >= last:
-            self._suspect(0, 0)
+            self._set_suspects(0, 0)
         return results
 
     def status(self) -> Mapping[str, Any]:
         """Return the status of the wrapped state machine, with the indexes of the skipped entries."""
         return {"skippedEntries": sorted(self._skipped.terms), **self._machine.status()}
 
-    def _suspect(self, first: int, last: int) -> None:
+    def _set_suspects(self, first: int, last: int) -> None:
         self._skipped.suspects = (first, last)
         try:
             self._skipped.store()
@@ -134,22 +134,19 @@ class GuardedStateMachine(StateMachineBase):
 
     def _explain(self, entries: EntryBatch, reason: str) -> str:
         first, last = entries.first_index, entries.last_index
-        self._suspect(first, last)
+        self._set_suspects(first, last)
         if len(entries) > 1:
             return (
-                f"the state machine failed on one of the entries {first} to {last}: {reason}. Start the peer again "
-                "to find out which: it will then apply them one at a time"
+                f"the state machine failed on one of the entries {first} to {last}: {reason}. Restart the peer "
+                "to identify the entry"
             )
         entry = entries.entry(0)
         failure = f"the state machine failed on {describe_entry(entry)}: {reason}"
-        text = f"{failure}. If this happens at every start, correct the state machine"
+        text = f"{failure}. If this recurs, fix the state machine"
         if not entry.is_state:
-            return f"{text}: it receives entries of all types, and entries of this type cannot be skipped"
+            return f"{text}; entries of this type cannot be skipped"
         command = f"zmqraft data skip {shlex.quote(str(self._directory))} {entry.index}"
-        return (
-            f"{text}, or skip the entry on all peers: stop them, run `{command}` and the same for the data directory "
-            "of each other peer, and start them again"
-        )
+        return f"{text}, or stop all peers and run `{command}` on each, with its own data directory"
 
 
 def describe_entry(entry: LogEntry) -> str:

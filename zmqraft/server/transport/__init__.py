@@ -1,1 +1,1 @@
-"""The sockets of a peer: binding, authentication, connection limits, links to other peers and the publisher."""
+"""Peer sockets: binding, authentication, connection limits, links to other peers and the publisher."""

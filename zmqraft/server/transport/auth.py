@@ -44,13 +44,14 @@ _CLIENT_FRAMES = {constants.CAPABILITIES: 4, constants.UPDATES: 6}
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 _ZAP_REQUEST_FRAMES = 7
 _ZAP_OK = b"200"
-#: Maximum number of immediate rejections per second. Further ones are delayed by `_REJECTION_DELAY_S`.
+#: Maximum number of immediate rejections per second. Further rejections are delayed by `_REJECTION_DELAY_S`.
 REJECTIONS_MAX = 20
 _REJECTION_DELAY_S = 1.0
 #: Seconds between checks of the authorized keys file.
 _REFRESH_INTERVAL = 1.0
-#: At most this many unknown keys are logged, each once per `_REPORT_INTERVAL` seconds.
+#: Maximum number of distinct unknown keys that are logged.
 _REPORTED_MAX = 16
+#: Minimum seconds between warnings about the same key.
 _REPORT_INTERVAL = 3600.0
 
 
@@ -75,7 +76,7 @@ class Access:
     Thread-safe, except for `refresh`.
 
     Args:
-        keys: The keys of this peer.
+        keys: This peer's keys.
         allow_plaintext: Whether the peer also has a plaintext endpoint. Connections to it have full access.
 
     Raises:
@@ -89,13 +90,14 @@ class Access:
         self.roles: dict[str, tuple[KeyRole, str]] = {}
         self._lock = threading.Lock()
         self._authorized: dict[str, tuple[KeyRole, str]] | None = None
-        # The file versions that were last loaded and last observed.
-        self._loaded: object = None
-        self._seen = file_version(keys.authorized_path)
+        # The file version that was last loaded.
+        self._loaded_version: object = None
+        # The file version at the last `refresh`.
+        self._observed_version = file_version(keys.authorized_path)
         self.refresh()
         role, name = self.roles.get(keys.public, (KeyRole.PEER, ""))
         if role is not KeyRole.PEER:
-            raise ConfigurationError(f"{keys.path} is the key of the {role.name.lower()} {name}; a peer needs its own")
+            raise ConfigurationError(f"{keys.path} is the key of the {role.name.lower()} {name}; use a peer key")
 
     def update_roles(self) -> None:
         """Recompute `roles`, for example after ``keys.members`` has changed."""
@@ -115,14 +117,14 @@ class Access:
             ConfigurationError: The file is unusable. The previous keys remain in effect.
         """
         path = self.keys.authorized_path
-        before, self._seen = self._seen, file_version(path)
+        previous, self._observed_version = self._observed_version, file_version(path)
         try:
-            if self._authorized is None or before == self._seen != self._loaded:
+            if self._authorized is None or previous == self._observed_version != self._loaded_version:
                 # Read without the lock, so that a hung disk cannot block the peer.
                 authorized = read_authorized_keys(path) if path.exists() else {}
                 if self._authorized is not None:
                     logger.info("the keys in %s have changed", path)
-                self._loaded, self._authorized = self._seen, authorized
+                self._loaded_version, self._authorized = self._observed_version, authorized
         except OSError as error:
             raise ConfigurationError(f"{path}: {error.strerror}") from error
         finally:
@@ -139,7 +141,7 @@ class Access:
         return role >= role_for(message_type, frame_count)
 
     def explain(self, key: str, message_type: bytes, frame_count: int) -> str:
-        """Return the reason for denying a message."""
+        """Return the reason why a message is denied."""
         if key not in self.roles:
             return "the key of this client was removed from the authorized keys"
         role, name = self.roles[key]
@@ -178,12 +180,13 @@ class ZapAuthenticator:
         self._socket = context.socket(zmq.ROUTER)
         self._socket.linger = 0
         self._closing = threading.Event()
-        self._report_at: dict[str, float] = {}
+        self._next_report: dict[str, float] = {}
         # The last error in the authorized keys file, so that it is logged only once.
         self._problem = ""
-        # The rejections in the current one-second window, the end of that window, and the delayed responses.
+        # The number of rejections in the current one-second window.
         self._window_count = 0
         self._window_end = 0.0
+        # Delayed rejections, as (send time, response).
         self._delayed: deque[tuple[float, list[bytes]]] = deque()
         #: The total number of rejected connections.
         self.rejected = 0
@@ -211,16 +214,16 @@ class ZapAuthenticator:
             raise PeerFailedError("the ZAP authenticator thread has stopped")
 
     def _run(self) -> None:
-        refresh_at = 0.0
+        next_refresh = 0.0
         with self._socket as socket:
             while not self._closing.is_set():
-                if (now := time.monotonic()) >= refresh_at:
-                    refresh_at = now + _REFRESH_INTERVAL
+                if (now := time.monotonic()) >= next_refresh:
+                    next_refresh = now + _REFRESH_INTERVAL
                     self._refresh()
                 while self._delayed and self._delayed[0][0] <= now:
                     socket.send_multipart(self._delayed.popleft()[1])
-                until = min(refresh_at, self._delayed[0][0]) if self._delayed else refresh_at
-                if socket.poll(math.ceil((until - now) * 1000)):
+                deadline = min(next_refresh, self._delayed[0][0]) if self._delayed else next_refresh
+                if socket.poll(math.ceil((deadline - now) * 1000)):
                     route, delimiter, *request = socket.recv_multipart()
                     if self._closing.is_set():
                         return
@@ -244,7 +247,7 @@ class ZapAuthenticator:
         """Return whether a new rejection exceeds the rate limit, and count it.
 
         libzmq holds the connection until the ZAP response arrives, so delaying it throttles a client that tries many
-        keys, without affecting others.
+        keys, without affecting other clients.
         """
         self.rejected += 1
         if now >= self._window_end:
@@ -266,12 +269,11 @@ class ZapAuthenticator:
 
     def _report(self, public: str, address: str) -> None:
         now = time.monotonic()
-        if now < self._report_at.get(public, now if len(self._report_at) < _REPORTED_MAX else math.inf):
+        if now < self._next_report.get(public, now if len(self._next_report) < _REPORTED_MAX else math.inf):
             return
-        self._report_at[public] = now + _REPORT_INTERVAL
+        self._next_report[public] = now + _REPORT_INTERVAL
         logger.warning(
-            "%s: refusing %s, which has the unknown key %s. To admit it, add a line with a role and this key to %s, "
-            "or, if it is a new peer, make it a member",
+            "%s: refusing %s with unknown key %s; add the key and a role to %s, or add the peer to the cluster",
             self._peer_id,
             address,
             public,

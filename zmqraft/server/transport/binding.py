@@ -16,10 +16,10 @@ from zmqraft.protocol.url import is_loopback, tcp_url
 
 logger = logging.getLogger(__name__)
 
-#: How long a starting peer waits for its own name to resolve. Kubernetes publishes a pod's name only after the pod has
-#: started, and caches the negative result for 30 s.
+#: Seconds that a starting peer waits for its own name to resolve. Kubernetes publishes a pod's name only after the pod
+#: has started, and caches the negative result for 30 s.
 _OWN_NAME_TIMEOUT_S = 60.0
-#: How long it waits for the names of the other peers, if its own name resolves to loopback.
+#: Seconds that a starting peer waits for the other peers' names to resolve, if its own name resolves to loopback.
 _OTHER_NAMES_TIMEOUT_S = 5.0
 _POLL_S = 0.005
 #: Errors that mean that the address or its family is not available on this machine.
@@ -29,14 +29,14 @@ _BIND_ERRORS = {
     zmq.EADDRINUSE: "another process uses this address, possibly a second peer with the same id",
     zmq.EADDRNOTAVAIL: "this machine does not have the address; if it is forwarded to this machine, set bind "
     "(router.bind in a file) to 0.0.0.0 and the port",
-    errno.ENODEV: "there is no host with this name",
+    errno.ENODEV: "unknown host name",
 }
 
 
 def bind(
     listener: zmq.Socket[bytes],
     url: str,
-    others: Sequence[str] = (),
+    peer_urls: Sequence[str] = (),
     is_closing: Callable[[], bool] = lambda: False,
     fallback: str | None = None,
 ) -> Iterator[str]:
@@ -45,7 +45,7 @@ def bind(
     Args:
         listener: The socket to bind.
         url: A canonical URL without a key.
-        others: The URLs of the peers that must be able to connect. Empty if the bind address was set explicitly.
+        peer_urls: The URLs of the peers that must be able to connect. Empty if the bind address was set explicitly.
         is_closing: Interrupts name resolution by returning True.
         fallback: The URL to bind instead if ``url`` is not local, as with port forwarding.
 
@@ -56,21 +56,21 @@ def bind(
         ConfigurationError: The host name did not resolve in time, an address is in use, or no address is local.
         ClosedError: ``is_closing`` returned True.
     """
-    urls, errors = _numeric_urls(url, others, is_closing), []
-    for each in urls:
-        listener.setsockopt(zmq.IPV6, int("[" in each))
+    urls, errors = _numeric_urls(url, peer_urls, is_closing), []
+    for numeric_url in urls:
+        listener.setsockopt(zmq.IPV6, int("[" in numeric_url))
         try:
-            listener.bind(each)
+            listener.bind(numeric_url)
         except zmq.ZMQError as error:
             if error.errno not in _NOT_LOCAL:
                 raise ConfigurationError(_explain(url, error)) from error
             errors.append(error)
         else:
-            yield each
+            yield numeric_url
     if len(errors) == len(urls):
         if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
             raise ConfigurationError(_explain(url, errors[0])) from errors[0]
-        yield from bind(listener, fallback, others, is_closing)
+        yield from bind(listener, fallback, peer_urls, is_closing)
 
 
 def _explain(url: str, error: zmq.ZMQError) -> str:
@@ -78,7 +78,7 @@ def _explain(url: str, error: zmq.ZMQError) -> str:
     return f"cannot bind {url}: {_BIND_ERRORS.get(number, zmq.strerror(number))}"
 
 
-def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
+def _numeric_urls(url: str, peer_urls: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
     own = endpoint_of(url)
     if own.is_numeric or own.host == "*" or _is_interface(own.host):
         return [url]
@@ -96,21 +96,21 @@ def _numeric_urls(url: str, others: Sequence[str], is_closing: Callable[[], bool
         return urls
 
     # Debian and Ubuntu map the machine's own name to 127.0.1.1, while other machines resolve it to the real address.
-    peers = [*map(endpoint_of, others)]
+    peers = [*map(endpoint_of, peer_urls)]
 
-    def remote() -> list[str]:
-        return [each for peer in peers for each in _urls(peer) if not is_loopback(each)]
+    def remote_urls() -> list[str]:
+        return [peer_url for peer in peers for peer_url in _urls(peer) if not is_loopback(peer_url)]
 
-    _resolve(peers, lambda: bool(remote()) or all(map(_urls, peers)), _OTHER_NAMES_TIMEOUT_S, is_closing)
-    if found := remote():
+    _resolve(peers, lambda: bool(remote_urls()) or all(map(_urls, peers)), _OTHER_NAMES_TIMEOUT_S, is_closing)
+    if resolved_urls := remote_urls():
         logger.warning("%s resolves to loopback here, but other peers are remote: listening on all interfaces", url)
         # The IPv6 wildcard accepts IPv4, too.
-        has_ipv6 = any("[" in each for each in found) and socket.has_dualstack_ipv6()
+        has_ipv6 = any("[" in peer_url for peer_url in resolved_urls) and socket.has_dualstack_ipv6()
         return [tcp_url("::" if has_ipv6 else "0.0.0.0", own.port)]
     if not all(peer.addresses for peer in peers):
         logger.warning(
-            "%s resolves to loopback (%s), so other machines cannot connect. If they must, set bind (router.bind in a "
-            "file) to 0.0.0.0 and the port",
+            "%s resolves to loopback (%s), so other machines cannot connect; for remote access, set bind "
+            "(router.bind in a file) to 0.0.0.0 and the port",
             url,
             urls[0],
         )

@@ -39,11 +39,11 @@ _STORE_INTERVAL = 1.0
 _ACCEPT_INTERVAL = 0.01
 #: Seconds between evictions of stalled subscribers while too much data is queued for them.
 _EVICT_INTERVAL = 1.0
-#: A heartbeat that is due within this fraction of the interval is sent early, which saves a wake-up.
-_HEARTBEAT_EARLY = 0.2
+#: Fraction of the interval by which a heartbeat may be sent early, to save a wake-up.
+_HEARTBEAT_SLACK = 0.2
 _LINGER_MS = 200
-#: Subscribers send only the secret and a few handshake properties. A longer subscription matches nothing, but costs
-#: about a hundred times its size in memory.
+#: Maximum size of a subscriber's message in bytes, excluding the secret. Subscribers send only the secret and a few
+#: handshake properties. A longer subscription matches nothing, but costs about a hundred times its size in memory.
 _SUBSCRIBER_MESSAGE_SIZE_MAX = 1024
 #: Maximum number of subscriptions handled at once, so that a flood cannot stall the peer.
 _SUBSCRIPTIONS_MAX = 1000
@@ -83,18 +83,19 @@ class BroadcastStateMachine(StateMachineBase):
     ) -> None:
         self.url = url
         self._bind = bind or url
-        self._other_urls: list[str] = []
+        self._peer_urls: list[str] = []
         self._heartbeat_interval = heartbeat_interval_ms / 1000
         self.dropped: Counter[str] = Counter()
         self._persistence = persistence
         self._keys = keys
         self._access: Access | None = None
         self._authenticator: ZapAuthenticator | None = None
-        # The key of each subscriber by file descriptor, and the roles at the last check.
+        # Subscriber keys by file descriptor.
         self._subscribers: dict[int, str] = {}
+        # `Access.roles` at the last check for revoked keys.
         self._roles: object = None
         self._last_applied = persistence.last_applied if persistence is not None else 0
-        self._stored = self._last_applied
+        self._stored_index = self._last_applied
         self._store_at = 0.0
         self._term = 0
         self._is_leader = False
@@ -133,7 +134,7 @@ class BroadcastStateMachine(StateMachineBase):
             keys=settings.keys if settings.plain_url is None else None,
         )
         if broadcast.bind is None:
-            machine._other_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
+            machine._peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
         return machine
 
     @property
@@ -141,18 +142,21 @@ class BroadcastStateMachine(StateMachineBase):
         return self._last_applied
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        """Skip the entries that the snapshot covers."""
+        """Skip the entries that ``snapshot`` covers."""
         self.skip(snapshot.index)
 
     def skip(self, index: int) -> None:
         """Mark the entries up to ``index`` as applied without publishing them.
 
-        Subscribers fetch the ones that they lack after the next heartbeat.
+        Subscribers fetch missing entries after the next heartbeat.
         """
         self._last_applied = max(self._last_applied, index)
 
     def start(self, peer: PeerHandle) -> None:
         """Bind the XPUB socket.
+
+        Args:
+            peer: The peer that runs this state machine.
 
         Raises:
             ConfigurationError: The URL cannot be bound.
@@ -170,12 +174,17 @@ class BroadcastStateMachine(StateMachineBase):
         set_options(socket, KEEPALIVE)
         if self._access is not None:
             self._access.keys.secure_server(socket)
-        for _ in bind(socket, self._bind, self._other_urls):
+        for _ in bind(socket, self._bind, self._peer_urls):
             self._resources.enter_context(limits.track_listener(socket, self.dropped))
         self._socket = socket
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        """Publish the entries if the peer is the leader."""
+        """Publish the entries if the peer is the leader.
+
+        Args:
+            entries: The committed entries.
+            term: Unused. Broadcasts carry the term of the last role change.
+        """
         self._last_applied = entries.last_index
         if self._is_leader:
             self._publish(entries)
@@ -232,37 +241,55 @@ class BroadcastStateMachine(StateMachineBase):
                     del self._subscribers[descriptor]
 
     def on_role_change(self, role: str, term: int) -> None:
-        """Start or stop publishing."""
+        """Start or stop publishing.
+
+        Args:
+            role: The peer's new role. Only "leader" publishes.
+            term: The current term.
+        """
         self._is_leader = role == "leader"
         self._term = term
         if self._is_leader:
             self._publish(None)
 
     def tick(self, now: float) -> float | None:
-        """Accept subscribers, publish a heartbeat and store the last applied index, as each becomes due."""
+        """Accept subscribers, publish a heartbeat and store the last applied index, as each becomes due.
+
+        Args:
+            now: The current `time.monotonic`.
+
+        Returns:
+            The deadline for the next call, or None if no work is pending.
+        """
         if self._socket is not None:
             self._accept_subscribers(self._socket, now)
         self._check_keys()
         if self._unread.is_full and now >= self._evict_at:
             self._evict_at = now + _EVICT_INTERVAL
             limits.disconnect_stalled()
-        if self._last_applied != self._stored and now >= self._store_at:
+        if self._last_applied != self._stored_index and now >= self._store_at:
             self._store()
             self._store_at = now + _STORE_INTERVAL
-        if self._is_leader and now >= self._heartbeat_at - _HEARTBEAT_EARLY * self._heartbeat_interval:
+        if self._is_leader and now >= self._heartbeat_at - _HEARTBEAT_SLACK * self._heartbeat_interval:
             self._publish(None)
         deadlines = [self._heartbeat_at] if self._is_leader else []
-        if self._last_applied != self._stored:
+        if self._last_applied != self._stored_index:
             deadlines.append(self._store_at)
         return min(deadlines, default=None)
 
     def _store(self) -> None:
         if self._persistence is not None:
             self._persistence.update(self._last_applied, durable=False)
-        self._stored = self._last_applied
+        self._stored_index = self._last_applied
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        """Respond to requests for the broadcast URL."""
+        """Respond to requests for the broadcast URL.
+
+        Args:
+            route: The client's routing id and the message id.
+            message_type: The message type. All types except ``REQUEST_BROADCAST_URL`` are ignored.
+            frames: The remaining frames, which are unused.
+        """
         if message_type == REQUEST_BROADCAST_URL:
             url = self.url if self._keys is None else with_key(self.url, self._keys.public)
             self._peer.send(route, Protocols.REQUEST_BROADCAST_URL.encode_response(url))

@@ -41,7 +41,7 @@ with contextlib.suppress(ImportError):
 
 #: The descriptor limit to request from the system, and the maximum number of connections per process.
 _CONNECTIONS_MAX = 8192
-#: Above roughly this many connections, `_AUTH_TIMEOUT_MS` is enforced. Each connection uses up to 24 KB.
+#: Approximate number of connections above which `_AUTH_TIMEOUT_MS` is enforced. Each connection uses up to 24 KB.
 _OVERLOAD_MIN = 512
 _AUTH_TIMEOUT_MS = 100
 #: The number of descriptors that `limit_connections` samples, which takes about a millisecond.
@@ -55,12 +55,12 @@ _UNAUTHENTICATED_PENALTY_MS = 1 << 40
 #: Seconds of process CPU time between memory checks, so an idle process rarely wakes up for them. A fast client can
 #: consume 10 MiB or more between two checks.
 _WATCH_INTERVAL = 0.01
-#: A connection may send this multiple of the maximum message size without completing a message. A factor of 1 would be
+#: Limit on the size of an incomplete message, as a multiple of the maximum message size. A factor of 1 would be
 #: too low, because data in kernel buffers counts too.
 _OVERSIZE_FACTOR = 2
 #: Seconds between updates of the baseline memory use.
 _BASELINE_INTERVAL = 1.0
-#: Memory growth is not attributed to unauthenticated connections until they have sent this many bytes in total. An
+#: Minimum total bytes from unauthenticated connections before memory growth is attributed to them. An
 #: empty frame is 2 bytes on the wire and 64 bytes in memory, so this can expand to 8 MiB.
 _HARMLESS_SIZE = 256 * 1024
 
@@ -69,11 +69,11 @@ _Result = TypeVar("_Result")
 
 @dataclass(eq=False)
 class _Listener:
-    """A listening TCP endpoint. ``closed`` counts its evicted connections by reason."""
+    """A listening TCP endpoint. ``evictions`` counts evicted connections by reason."""
 
     host: str
     port: int
-    closed: Counter[str]
+    evictions: Counter[str]
     frame_size_max: int
     on_growth: Callable[[], None]
 
@@ -86,32 +86,33 @@ class _Listener:
 class _Client:
     """An authenticated connection."""
 
-    #: Its routing id on the ROUTER.
+    #: The routing id on the ROUTER.
     identity: bytes
-    #: Total bytes sent when `disconnect_oversized` first saw it after its last complete message, or None before that.
+    #: The client's total bytes sent, as of the first `disconnect_oversized` after its last complete message. None until
+    #: then.
     sent: int | None = None
 
 
-#: Process-wide, because a process may run several peers.
+#: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
-#: Keyed by inode number: unlike descriptors, those are not reused quickly.
+#: Authenticated connections by inode number. Unlike descriptors, inode numbers are not reused quickly.
 _authenticated: dict[int, _Client] = {}
 #: Stops the memory watchdog, which runs while there are listeners.
 _stop_watchdog = threading.Event()
 _lock = threading.Lock()
-#: Private, because the application may have seeded the global generator.
+#: A separate random generator, because the application may have seeded the global generator.
 _random = random.Random()
 
 
 @contextlib.contextmanager
 def track_listener(
-    listener: zmq.Socket[bytes], closed: Counter[str], on_growth: Callable[[], None] = lambda: None
+    listener: zmq.Socket[bytes], evictions: Counter[str], on_growth: Callable[[], None] = lambda: None
 ) -> Iterator[None]:
-    """Subject the connections of the endpoint that was bound last to the limits, while the context is active.
+    """Enforce the limits on the socket's most recently bound endpoint, while the context is active.
 
     Args:
         listener: The socket.
-        closed: Counts evicted connections by reason. Also identifies the listener in later calls.
+        evictions: Counts evicted connections by reason. Also identifies the listener in later calls.
         on_growth: Called in the watchdog thread when memory use has grown by half the maximum message size. It should
             schedule `disconnect_oversized`.
     """
@@ -120,9 +121,9 @@ def track_listener(
     assert isinstance(endpoint, bytes)
     assert isinstance(frame_size_max, int)
     host, _, port = endpoint.rstrip(b"\0").decode().removeprefix("tcp://").rpartition(":")
-    added = _Listener(host.strip("[]").partition("%")[0], int(port), closed, frame_size_max, on_growth)
+    tracked = _Listener(host.strip("[]").partition("%")[0], int(port), evictions, frame_size_max, on_growth)
     with _lock:
-        _listeners.append(added)
+        _listeners.append(tracked)
         if len(_listeners) == 1:
             _stop_watchdog = threading.Event()
             threading.Thread(target=_watch_memory, args=(_stop_watchdog,), name="zmqraft watchdog", daemon=True).start()
@@ -130,8 +131,8 @@ def track_listener(
         yield
     finally:
         with _lock:
-            if added in _listeners:  # not in a forked process
-                _listeners.remove(added)
+            if tracked in _listeners:  # not in a forked process
+                _listeners.remove(tracked)
             if not _listeners:
                 _stop_watchdog.set()
 
@@ -156,9 +157,9 @@ def _close_inherited() -> None:
     Otherwise they would outlive the peer: it could not bind again, and other peers would not detect that it stopped.
     """
     global _lock
-    _lock = threading.Lock()  # another thread may have held the old one
+    _lock = threading.Lock()  # another thread may have held the old lock
     for descriptor in _descriptors() if _listeners else ():
-        _on_owned(descriptor, lambda inherited, _: os.close(inherited.fileno()))
+        _with_peer_socket(descriptor, lambda inherited, _: os.close(inherited.fileno()))
     _listeners.clear()
 
 
@@ -179,8 +180,8 @@ def _has_listener_port(descriptor: int) -> bool:
     return any(listener.port == port for listener in _listeners)
 
 
-def _on_owned(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
-    """Call ``act`` if the descriptor is a peer's listening or accepted socket. Otherwise return None."""
+def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
+    """Call ``action`` if the descriptor is a peer's listening or accepted socket. Otherwise return None."""
     if not _has_listener_port(descriptor):
         return None
     with contextlib.suppress(OSError):
@@ -193,21 +194,21 @@ def _on_owned(descriptor: int, act: Callable[[socket.socket, _Listener], _Result
             if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM and type(address) is tuple:
                 for listener in _listeners:
                     if listener.covers(str(address[0]), address[1]):
-                        return act(borrowed, listener)
+                        return action(borrowed, listener)
         finally:
             borrowed.detach()
     return None
 
 
-def _on_accepted(descriptor: int, act: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
-    """Call ``act`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
+def _with_connection(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
+    """Call ``action`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
 
     def if_connected(connection: socket.socket, listener: _Listener) -> _Result:
         # Raises OSError for a listening socket. Shutting that down would make libzmq abort the process.
         connection.getpeername()
-        return act(connection, listener)
+        return action(connection, listener)
 
-    return _on_owned(descriptor, if_connected)
+    return _with_peer_socket(descriptor, if_connected)
 
 
 def disconnect(descriptor: int, reason: str = "") -> None:
@@ -223,17 +224,17 @@ def disconnect(descriptor: int, reason: str = "") -> None:
     except OSError:  # Descriptors are exhausted.
         duplicate = descriptor
 
-    def end(connection: socket.socket, listener: _Listener) -> None:
+    def reset(connection: socket.socket, listener: _Listener) -> None:
         # Without a reset, a client that is blocked on a full send window would not notice the shutdown.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.shutdown(socket.SHUT_RDWR)
         if reason:
-            listener.closed[reason] += 1
+            listener.evictions[reason] += 1
         # If libzmq read this data, it could expand a hundredfold in memory.
         while duplicate != descriptor and connection.recv(1 << 20, socket.MSG_DONTWAIT | socket.MSG_TRUNC):
             pass
 
-    _on_accepted(duplicate, end)
+    _with_connection(duplicate, reset)
     if duplicate != descriptor:
         os.close(duplicate)
 
@@ -253,19 +254,19 @@ def disconnect_client(identity: bytes) -> None:
             disconnect(descriptor)
 
 
-def disconnect_oversized(closed: Counter[str]) -> None:
+def disconnect_oversized(evictions: Counter[str]) -> None:
     """Evict connections that have sent more than the maximum message size since their last complete message.
 
-    Affects only the listener identified by ``closed``. Before each call, read all of its complete messages, and call
+    Affects only the listener identified by ``evictions``. Before each call, read all of its complete messages, and call
     `mark_authenticated` for every connection that has delivered one since the previous call.
     """
 
     def size(connection: socket.socket, listener: _Listener) -> int | None:
-        return _tcp_info(connection)[2] if listener.closed is closed else None
+        return _tcp_info(connection)[2] if listener.evictions is evictions else None
 
     size_max = _OVERSIZE_FACTOR * _frame_size_max()
     for descriptor, client in _clients():
-        sent = _on_accepted(descriptor, size)
+        sent = _with_connection(descriptor, size)
         if sent is None:
             continue
         if client.sent is None:
@@ -274,14 +275,14 @@ def disconnect_oversized(closed: Counter[str]) -> None:
             disconnect(descriptor, "oversized message")
 
 
-def connected_hosts(closed: Counter[str]) -> Counter[str]:
-    """Count the connections of the listener ``closed`` by remote address. Empty while descriptors are exhausted."""
+def connected_hosts(evictions: Counter[str]) -> Counter[str]:
+    """Count the connections of the listener ``evictions`` by remote address. Empty while descriptors are exhausted."""
 
     def host(connection: socket.socket, listener: _Listener) -> str | None:
-        return str(connection.getpeername()[0]) if listener.closed is closed else None
+        return str(connection.getpeername()[0]) if listener.evictions is evictions else None
 
     with contextlib.suppress(OSError):
-        return Counter(filter(None, (_on_accepted(int(each), host) for each in os.listdir(_OWN_DESCRIPTORS))))
+        return Counter(filter(None, (_with_connection(int(name), host) for name in os.listdir(_OWN_DESCRIPTORS))))
     return Counter()
 
 
@@ -295,7 +296,9 @@ def _descriptors() -> Iterable[int]:
 
 def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> bool:
     """Evict the top quarter of the connections with a positive score. Return whether there were any."""
-    ranked = sorted((value, each) for each in _descriptors() if (value := _on_accepted(each, score)))
+    ranked = sorted(
+        (value, descriptor) for descriptor in _descriptors() if (value := _with_connection(descriptor, score))
+    )
     for _, descriptor in ranked[len(ranked) * 3 // 4 :]:
         disconnect(descriptor, reason)
     return bool(ranked)
@@ -332,14 +335,14 @@ def disconnect_stalled() -> None:
 
 
 def _sleep_cpu_time(seconds: float) -> None:
-    """Sleep until the process has used this many more seconds of CPU time. Linux only."""
+    """Sleep for ``seconds`` of process CPU time. Linux only."""
     duration = (ctypes.c_long * 2)(0, int(seconds * 1e9))
     if _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, 0, duration, None) != 0:
         time.sleep(seconds)  # Some sandboxes do not support this clock.
 
 
 def _frame_size_max() -> int:
-    return max((each.frame_size_max for each in [*_listeners]), default=0)
+    return max((listener.frame_size_max for listener in [*_listeners]), default=0)
 
 
 def _watch_memory(stop: threading.Event) -> None:
@@ -349,8 +352,8 @@ def _watch_memory(stop: threading.Event) -> None:
     libzmq sees. So the resident size of the whole process is compared with a baseline, taken while unauthenticated
     connections had sent almost nothing.
     """
-    # There is no baseline yet: clients may have sent a lot before the first check.
-    baseline, notified_size, update_at, has_evicted = math.inf, math.inf, 0.0, False
+    # Start without a baseline: clients may have sent a lot before the first check.
+    baseline, notified_size, next_update, has_evicted = math.inf, math.inf, 0.0, False
     wait: Callable[[float], None] = _sleep_cpu_time
     try:
         statm = open("/proc/self/statm", "rb", buffering=0)  # noqa: SIM115
@@ -367,12 +370,12 @@ def _watch_memory(stop: threading.Event) -> None:
             wait = time.sleep if size > baseline + frame_size_max // 2 else _sleep_cpu_time
             if size > notified_size + frame_size_max // 2:
                 notified_size = size
-                for each in [*_listeners]:
-                    each.on_growth()
+                for listener in [*_listeners]:
+                    listener.on_growth()
             has_grown = size > baseline + 3 * frame_size_max
-            if not has_grown and time.monotonic() < update_at:
+            if not has_grown and time.monotonic() < next_update:
                 continue
-            update_at = time.monotonic() + _BASELINE_INTERVAL
+            next_update = time.monotonic() + _BASELINE_INTERVAL
             sent = _sent_unauthenticated()
             if sum(sent.values()) >= _HARMLESS_SIZE:
                 if has_grown:
@@ -389,16 +392,16 @@ def _watch_memory(stop: threading.Event) -> None:
 
 def _sent_unauthenticated() -> dict[int, int]:
     """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
-    sent, known, found = {}, [*_authenticated], set()
+    sent, known_inodes, open_inodes = {}, [*_authenticated], set()
     for descriptor in _descriptors():
         with contextlib.suppress(OSError):
             status = os.fstat(descriptor)
             if status.st_ino in _authenticated:
-                found.add(status.st_ino)
+                open_inodes.add(status.st_ino)
             elif stat.S_ISSOCK(status.st_mode):
-                sent[descriptor] = _on_accepted(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
+                sent[descriptor] = _with_connection(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
     # Use the earlier copy of the keys: another thread may have added connections during the scan.
-    for inode in set(known) - found:
+    for inode in set(known_inodes) - open_inodes:
         _authenticated.pop(inode, None)
     return sent
 
@@ -420,14 +423,16 @@ def limit_connections() -> bool:
     if len(descriptors) <= _OVERLOAD_MIN:
         return False
     sample = [*map(int, _random.sample(descriptors, min(_SAMPLE_SIZE, len(descriptors))))]
-    scores = {each: score for each in sample if (score := _on_accepted(each, _idle_score))}
+    scores = {descriptor: score for descriptor in sample if (score := _with_connection(descriptor, _idle_score))}
     # Extrapolate from the sample, because most descriptors may belong to the application.
     count = len(descriptors) * len(scores) / len(sample)
     if count > _CONNECTIONS_MAX:
         _evict_idle()
     if count <= _OVERLOAD_MIN:
         return False
-    expired = [each for each, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS]
+    expired = [
+        descriptor for descriptor, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS
+    ]
     for descriptor in expired:
         disconnect(descriptor, "too many connections")
     return bool(expired)

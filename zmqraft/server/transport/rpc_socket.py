@@ -24,19 +24,19 @@ from zmqraft.server.engine.peers.remote_peer import Message
 
 logger = logging.getLogger(__name__)
 
-#: Maximum frame size of a response. Members receive only a few integers, but learners receive entries and the request
-#: ids of a snapshot.
+#: Maximum frame size of a response, in bytes. Members receive only a few integers, but learners receive entries and the
+#: request ids of a snapshot.
 _REPLY_SIZE_MAX = 65536
 _LEARNER_REPLY_SIZE_MAX = 1 << 30
 #: Maximum number of queued outgoing messages. The oldest are dropped first.
 _PENDING_MAX = 8
 #: The receive high-water mark and batch size. It throttles a peer that sends unsolicited messages.
 _RECEIVE_MAX = 16
-#: A warning is logged once a peer has been unreachable or unresponsive for this long.
+#: Seconds that a peer may be unreachable or unresponsive before a warning is logged.
 _REPORT_AFTER_S = 5.0
-#: Prevents a busy loop if every new connection is reset immediately.
+#: Minimum seconds between resets. Prevents a busy loop if every new connection is reset immediately.
 _RESET_INTERVAL_MIN_S = 0.05
-#: A connection attempt that is reset after this long counts as failed.
+#: Minimum age in seconds at which a reset connection attempt counts as failed.
 _STALLED_S = 1.0
 
 
@@ -50,8 +50,8 @@ class ZmqRpcSocket(Connection):
         url: The canonical URL of the other peer.
         routing_id: Returns the ZMQ_ROUTING_ID for each new socket.
         keys: Enables CURVE encryption.
-        reads_log: Whether this peer is a learner that reads the log over the link. Raises the limit on the frame size
-            of responses from 64 KiB to 1 GiB.
+        is_learner: Whether this peer is a learner that reads the log over the link. Raises the frame size limit for
+            responses from 64 KiB to 1 GiB.
         watcher: Notified when a socket is opened or closed, so that it can update its poller.
     """
 
@@ -62,20 +62,21 @@ class ZmqRpcSocket(Connection):
         *,
         routing_id: Callable[[], bytes],
         keys: Keys | None = None,
-        reads_log: bool = False,
+        is_learner: bool = False,
         watcher: Watcher | None = None,
     ) -> None:
-        size_max = _LEARNER_REPLY_SIZE_MAX if reads_log else _REPLY_SIZE_MAX
+        size_max = _LEARNER_REPLY_SIZE_MAX if is_learner else _REPLY_SIZE_MAX
         options: dict[int, int] = {zmq.SNDHWM: 1, zmq.RCVHWM: _RECEIVE_MAX, zmq.MAXMSGSIZE: size_max}
         super().__init__(zmq.DEALER, context, url, keys=keys, options=options, watcher=watcher)
-        self.reads_log = reads_log
+        self.is_learner = is_learner
         self._routing_id = routing_id
         self._pending: deque[Message] = deque(maxlen=_PENDING_MAX)
         # The socket, while it is connected.
-        self._live: zmq.Socket[bytes] | None = None
+        self._connected_socket: zmq.Socket[bytes] | None = None
         self._down_since = math.inf
-        # Send times of the first and the last request since the last response.
+        # Send time of the oldest request since the last response.
         self._unanswered_since = math.inf
+        # Send time of the latest request.
         self._sent_at = -math.inf
         self._reported: set[Failure] = set()
 
@@ -96,7 +97,7 @@ class ZmqRpcSocket(Connection):
         """
         self.advance(now)
         if self.state is State.CONNECTED:
-            self._live, self._down_since = self.socket, math.inf
+            self._connected_socket, self._down_since = self.socket, math.inf
             return None
         self._down_since = min(self._down_since, now)
         if self.failure is not None:
@@ -111,7 +112,7 @@ class ZmqRpcSocket(Connection):
         return responses
 
     def _close_socket(self) -> None:
-        self._live = None
+        self._connected_socket = None
         super()._close_socket()
 
     def send(self, frames: Sequence[bytes], entries: EntryBatch | None = None, *, keep: bool = False) -> bool:
@@ -129,16 +130,17 @@ class ZmqRpcSocket(Connection):
         """
         if not self._pending and self._send(frames, entries):
             return True
-        if keep or (self._live is None and not self._pending):
+        if keep or (self._connected_socket is None and not self._pending):
             self._pending.append((list(frames), entries))
         return False
 
     def _send(self, frames: Sequence[bytes], entries: EntryBatch | None) -> bool:
-        if self._live is None or not send_message(self._live, frames, entries):
+        if self._connected_socket is None or not send_message(self._connected_socket, frames, entries):
             return False
         if len(frames[1]) == 1:  # Extensions have longer types, and zmq-raft peers do not respond to them.
             now = time.monotonic()
-            # A long gap proves nothing: the last request may have needed no response, or this process was suspended.
+            # Restart the timer after a long gap: the last request may have needed no response, or this process was
+            # suspended.
             if now < self._unanswered_since or now > self._sent_at + _REPORT_AFTER_S:
                 self._unanswered_since = now
             elif now > self._unanswered_since + _REPORT_AFTER_S:
@@ -152,7 +154,7 @@ class ZmqRpcSocket(Connection):
             logger.warning("the peer at %s", self.explain(failure))
 
     def status(self, now: float) -> dict[str, Any]:
-        """Return the state and the last failure of the link; see docs/monitoring.md, "Status"."""
+        """Return the link's state and last failure at the monotonic time ``now``; see docs/monitoring.md, "Status"."""
         failure, since = self.failure, self._down_since
         if failure is None and self._unanswered_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
             failure, since = Failure.NO_RESPONSE, self._unanswered_since
@@ -167,7 +169,7 @@ class ZmqRpcSocket(Connection):
     @property
     def has_pending(self) -> bool:
         """Whether the socket is connected and messages are queued. If so, call `flush` when it becomes writable."""
-        return bool(self._pending) and self._live is not None
+        return bool(self._pending) and self._connected_socket is not None
 
     def flush(self) -> bool:
         """Send queued messages until the socket is full, and return whether the queue is empty."""
@@ -184,7 +186,11 @@ class ZmqRpcSocket(Connection):
         return messages
 
     def reset(self, now: float) -> None:
-        """Drop unsent messages and reconnect with a new socket. Call `maintain` next."""
+        """Drop unsent messages and reconnect with a new socket. Call `maintain` next.
+
+        Args:
+            now: The current `time.monotonic`.
+        """
         self._pending.clear()
         if self.socket is None or self.address is None:
             return

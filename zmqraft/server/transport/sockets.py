@@ -1,4 +1,4 @@
-"""The ROUTER socket of a peer, its links to other peers, and the poll that feeds the engine from them."""
+"""Socket management and polling for a peer: its ROUTER and one link (DEALER connection) per remote peer."""
 
 from __future__ import annotations
 
@@ -32,26 +32,27 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of messages read from the ROUTER per iteration, so that a flood cannot delay heartbeats.
 _DRAIN_MAX = 4096
-#: A client is disconnected after this many malformed messages within `_LIMITS_INTERVAL`.
+#: Number of malformed messages per `_LIMITS_INTERVAL` at which a client is disconnected.
 _MALFORMED_MAX = 16
 #: Maximum number of replies queued for a slow client. Further replies are dropped, and the client retries.
 _ROUTER_SNDHWM = 16384
 _POLL_MS_MAX = 60_000
 #: Bytes written to the wake-up pipe, depending on whether a full iteration is required.
 _ITERATE, _CALLBACKS_ONLY = b"\1", b"\0"
-#: Seconds between checks of the limits on connections and unread replies, normally and during a connection flood.
+#: Seconds between checks of the limits on connections and unread replies.
 _LIMITS_INTERVAL = 0.2
+#: Seconds between checks of the connection limit during a connection flood.
 _FLOOD_INTERVAL = 0.005
 #: Minimum seconds between connection counts. Counting thousands of connections takes several milliseconds.
 _COUNT_INTERVAL = 10.0
-#: From this many new entries per iteration, throughput matters more than the latency of a single update.
+#: Entries per iteration at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
 _BUSY_ENTRIES_MIN = 32
 
 
 class IoThreads:
     """Keeps libzmq's I/O threads from preempting a busy peer, by switching them to SCHED_BATCH.
 
-    Otherwise Linux makes two context switches for every few replies. Under light load the threads keep the default
+    Preemption costs two context switches per small batch of replies. Under light load the threads keep the default
     policy, because clients wait for each message.
 
     Create it before the context opens its first socket, or the thread names lack the prefix that identifies them.
@@ -67,16 +68,16 @@ class IoThreads:
     @functools.cached_property
     def ids(self) -> list[int]:
         """The thread ids, once the threads are running. Empty except on Linux."""
-        found = []
+        thread_ids = []
         for name in Path("/proc/self/task").glob("*/comm"):
             # An unrelated thread may exit during the scan.
             with contextlib.suppress(OSError):
                 if name.read_text().startswith(f"{self._prefix}/"):
-                    found.append(int(name.parent.name))
-        return found
+                    thread_ids.append(int(name.parent.name))
+        return thread_ids
 
-    def iteration_finished(self, entry_count: int) -> None:
-        """Adapt the policy to the number of entries just appended. Iterations without any leave it unchanged."""
+    def update_policy(self, entry_count: int) -> None:
+        """Adapt the policy to the number of entries just appended. A count of 0 leaves it unchanged."""
         is_busy = entry_count >= _BUSY_ENTRIES_MIN
         if not entry_count or is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
             return
@@ -93,9 +94,9 @@ class PeerSockets:
     Only `wake` is thread-safe.
 
     Args:
-        settings: The settings of the peer.
+        settings: The peer settings.
         engine: Receives the messages.
-        access: The roles of the keys, or None if connections are not authenticated.
+        access: The roles by public key, or None if connections are not authenticated.
         on_wake: Called by `receive` after a `wake`. Returns whether a full iteration is required.
     """
 
@@ -108,7 +109,7 @@ class PeerSockets:
         self._access = access
         self._on_wake = on_wake
         self._message_size_max = settings.message_size_max
-        #: How long closing the ROUTER waits for unsent replies.
+        #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
         self.authenticator: ZapAuthenticator | None = None
         self._wake_reader, self._wake_writer = os.pipe()
@@ -117,8 +118,9 @@ class PeerSockets:
         self._wake_lock = threading.Lock()
         self._is_closed = False
         self._links: dict[str, ZmqRpcSocket] = {}
-        # The earliest deadline of any link, and whether the engine has yet to react to a replaced link.
-        self._links_at = math.inf
+        # The earliest deadline of any link.
+        self._next_link_deadline = math.inf
+        # Whether a link was replaced since the last `_maintain_links`.
         self._has_lost_link = False
         self._poller = zmq.Poller()
         # Omits the links. Used until `FastPath.idle_until`.
@@ -126,7 +128,7 @@ class PeerSockets:
         # Set when memory use has grown, possibly because a client is sending an oversized message.
         self._must_check_sizes = False
         self._is_flooded = False
-        self._limit_connections_at = self._check_clients_at = self._count_at = -math.inf
+        self._next_connection_check = self._next_client_check = self._next_count = -math.inf
         # The number of connections per remote address.
         self._connections: dict[str, int] = {}
 
@@ -140,34 +142,34 @@ class PeerSockets:
         self.router = router = self._context.socket(zmq.ROUTER)
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
-        # This limits individual frames. The intake limits whole messages.
+        # This limits the frame size. `Intake` limits the total message size.
         router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
         router.sndhwm = _ROUTER_SNDHWM
         set_options(router, DEAD_CONNECTION_TIMEOUTS)
-        others = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
+        peer_urls = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
 
         def listen(url: str, fallback: str | None = None) -> str:
-            """Bind a URL, and return the most exposed of its addresses."""
+            """Bind a URL, and return a bound address, preferring a non-loopback one."""
             bound = []
-            for each in bind(router, url, others, is_closing, fallback):
-                bound.append(each)
+            for address in bind(router, url, peer_urls, is_closing, fallback):
+                bound.append(address)
                 stack.enter_context(limits.track_listener(router, self._engine.dropped, self._on_memory_growth))
             return min(bound, key=is_loopback)
 
         plain_url = settings.bind_url if settings.keys is None else settings.plain_url
         if plain_url is not None:
-            forwarded_to = None
+            fallback_url = None
             if settings.keys is not None and settings.router_bind is not None:
-                forwarded_to = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
-            plain_url = listen(plain_url, forwarded_to)
+                fallback_url = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
+            plain_url = listen(plain_url, fallback_url)
         if settings.keys is not None:
             # CURVE applies only to endpoints that are bound afterwards.
             settings.keys.secure_server(router)
             listen(settings.bind_url)
         if plain_url is not None and not is_loopback(plain_url):
             logger.warning(
-                "%s: anyone who can reach %s can read what clients send, and control this cluster with it. To protect "
-                "connections, see `zmqraft keys new --help`",
+                "%s: listening on %s without encryption or authentication; anyone who can reach it can read client "
+                "traffic and control the cluster. See `zmqraft keys new --help`",
                 settings.id,
                 plain_url,
             )
@@ -181,8 +183,8 @@ class PeerSockets:
 
     def wake(self, iterate: bool = True) -> None:
         """Interrupt `receive`. With ``iterate``, a full iteration follows, whatever ``on_wake`` returns."""
-        # The lock excludes `close`, after which the descriptor may be reused. BlockingIOError means that the pipe is
-        # full, so a wake-up is already pending.
+        # Hold the lock so that `close` cannot close the descriptor during the write. BlockingIOError means that the
+        # pipe is full, so a wake-up is already pending.
         with self._wake_lock, contextlib.suppress(BlockingIOError):
             if not self._is_closed:
                 os.write(self._wake_writer, _ITERATE if iterate else _CALLBACKS_ONLY)
@@ -198,13 +200,13 @@ class PeerSockets:
 
     def receive(self, deadline: float) -> bool:
         """Poll until ``deadline`` and pass messages to the engine. Return whether a full iteration is required."""
-        engine, has_work, began = self._engine, False, time.monotonic()
-        poller, idle_until = self._poller, engine.fast_path.idle_until(began)
-        if is_idle := idle_until > began:
+        engine, has_work, started_at = self._engine, False, time.monotonic()
+        poller, idle_until = self._poller, engine.fast_path.idle_until(started_at)
+        if is_idle := idle_until > started_at:
             poller, deadline = self._idle_poller, min(deadline, idle_until)
-        if self._links_at < deadline:
-            deadline = self._links_at
-        wait_ms = min(math.ceil(max(deadline - began, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
+        if self._next_link_deadline < deadline:
+            deadline = self._next_link_deadline
+        wait_ms = min(math.ceil(max(deadline - started_at, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
         readable = dict(poller.poll(wait_ms))
         if self._wake_reader in readable:
             with contextlib.suppress(BlockingIOError):
@@ -216,32 +218,32 @@ class PeerSockets:
                     self._update_poll_events(link)
                     has_work = True
                 for frames in link.receive():
-                    # A response that arrived while the links were not polled must not look fresher than it is.
-                    now = began if is_idle else time.monotonic()
+                    # Unpolled links: use the poll's start time, since the response may have arrived that early.
+                    now = started_at if is_idle else time.monotonic()
                     has_work = engine.receive_reply(peer_id, frames, now) or has_work
             if link.monitor_fd in readable:
-                self._links_at = -math.inf
-        if self._links_at < math.inf and (now := time.monotonic()) >= self._links_at:
-            has_work = self._maintain_links(now, began) or has_work
+                self._next_link_deadline = -math.inf
+        if self._next_link_deadline < math.inf and (now := time.monotonic()) >= self._next_link_deadline:
+            has_work = self._maintain_links(now, started_at) or has_work
         return ((self.router in readable or self._must_check_sizes) and self._drain_router()) or has_work
 
     def _drain_router(self) -> bool:
         """Pass the ROUTER's messages to the engine. Return whether a full iteration is required."""
         engine, access, malformed = self._engine, self._access, self._engine.malformed
-        # A leader's intake consumes updates without returning them here.
+        # On a leader, `Intake` consumes updates without returning them here.
         has_work = engine.raft.is_leader
         allows = None if access is None else access.allows
         while True:
             now, wall_seconds = time.monotonic(), time.time()
             intake = engine.open_intake(now, wall_seconds)
-            others = intake.drain(self.router, _DRAIN_MAX, self._message_size_max, allows)
+            requests = intake.drain(self.router, _DRAIN_MAX, self._message_size_max, allows)
             for identity, descriptor in intake.new_connections:
                 limits.mark_authenticated(descriptor, identity)
             if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
                 self._must_check_sizes = False
                 limits.disconnect_oversized(engine.dropped)
                 intake.forget_connections()
-            for frames, entries in others:
+            for frames, entries in requests:
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
@@ -276,16 +278,16 @@ class PeerSockets:
                 continue
             if action.message is None:
                 link.reset(time.monotonic())
-                self._links_at = -math.inf
+                self._next_link_deadline = -math.inf
             elif not link.send(*action.message, keep=action.keep) and link.has_pending:
                 self._update_poll_events(link)
 
     def update_links(self) -> None:
         """Open and close links, so that there is one for each of `Engine.link_urls`."""
         engine = self._engine
-        urls, reads_log = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
+        urls, is_learner = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
         for peer_id, link in list(self._links.items()):
-            if (urls.get(peer_id), reads_log) != (link.url, link.reads_log):
+            if (urls.get(peer_id), is_learner) != (link.url, link.is_learner):
                 link.close()
                 del self._links[peer_id]
                 if peer_id in urls:
@@ -295,9 +297,9 @@ class PeerSockets:
             if peer_id not in self._links:
                 routing_id, keys = functools.partial(engine.routing_id, peer_id), self._settings.keys
                 self._links[peer_id] = ZmqRpcSocket(
-                    self._context, url, routing_id=routing_id, keys=keys, reads_log=reads_log, watcher=self
+                    self._context, url, routing_id=routing_id, keys=keys, is_learner=is_learner, watcher=self
                 )
-                self._links_at = -math.inf
+                self._next_link_deadline = -math.inf
 
     def _maintain_links(self, now: float, polled_at: float) -> bool:
         """Advance connection attempts and handle socket events. Return whether a link was lost."""
@@ -311,19 +313,19 @@ class PeerSockets:
             elif link.has_pending:
                 link.flush()
                 self._update_poll_events(link)
-        self._links_at = min((link.deadline for link in self._links.values()), default=math.inf)
+        self._next_link_deadline = min((link.deadline for link in self._links.values()), default=math.inf)
         return has_lost
 
-    def watch(self, opened: zmq.Socket[bytes], monitor_fd: int) -> None:
+    def watch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Start polling the socket of a link."""
-        self._poller.register(opened, zmq.POLLIN)
+        self._poller.register(socket, zmq.POLLIN)
         # Polling the monitor's descriptor costs no extra system call, unlike polling the monitor socket.
         self._poller.register(monitor_fd, zmq.POLLIN)
         self._idle_poller.register(monitor_fd, zmq.POLLIN)
 
-    def unwatch(self, closing: zmq.Socket[bytes], monitor_fd: int) -> None:
+    def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Stop polling the socket of a link."""
-        self._poller.unregister(closing)
+        self._poller.unregister(socket)
         self._poller.unregister(monitor_fd)
         self._idle_poller.unregister(monitor_fd)
 
@@ -338,21 +340,21 @@ class PeerSockets:
         self.wake(iterate=False)
 
     def enforce_limits(self, now: float) -> float:
-        """Evict excess connections and stalled clients. Return the next deadline, which is finite only in a flood."""
-        if now >= self._limit_connections_at:
+        """Evict excess connections and stalled clients. Return the next check time in a flood, else math.inf."""
+        if now >= self._next_connection_check:
             self._is_flooded = limits.limit_connections()
-            self._limit_connections_at = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
-        if now >= self._check_clients_at:
-            self._check_clients_at = now + _LIMITS_INTERVAL
+            self._next_connection_check = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
+        if now >= self._next_client_check:
+            self._next_client_check = now + _LIMITS_INTERVAL
             self._engine.malformed.clear()
             if self._engine.unread.is_full:
                 limits.disconnect_stalled()
-        return self._limit_connections_at if self._is_flooded else math.inf
+        return self._next_connection_check if self._is_flooded else math.inf
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the transport's fields of the peer status."""
-        if now >= self._count_at:
-            self._count_at = now + _COUNT_INTERVAL
+        if now >= self._next_count:
+            self._next_count = now + _COUNT_INTERVAL
             self._connections = dict(limits.connected_hosts(self._engine.dropped))
         return {
             "authorizedKeys": None if self._access is None else self._access.digest(),

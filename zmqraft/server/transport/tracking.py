@@ -1,4 +1,4 @@
-"""Sends replies with libzmq message tracking, so that `UnreadReplies` can tell how much is still queued."""
+"""Sends replies with libzmq message tracking, so that `UnreadReplies` can measure the queued data."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def send_tracked(
         send_message(socket, frames, entries)
         return
     if entries is None:
-        last = frames[-1]
+        last_frame = frames[-1]
         send_message(socket, frames[:-1], more=True)
     else:
-        (last,) = entries.slice(entries.last_index, entries.last_index).frames()
+        (last_frame,) = entries.slice(entries.last_index, entries.last_index).frames()
         send_message(socket, frames, entries.slice(entries.first_index, entries.last_index - 1), more=True)
-    frame = zmq.Frame(last, track=True, copy=False, copy_threshold=0)
+    frame = zmq.Frame(last_frame, track=True, copy=False, copy_threshold=0)
     unread.track(frames[0], socket.send(frame, zmq.DONTWAIT, copy=False, track=True))

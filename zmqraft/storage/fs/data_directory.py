@@ -13,9 +13,9 @@ from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_after_fork
 
 #: Free space that writes must leave, in bytes. It covers the preallocated next index file (up to 16 MiB), writes until
-#: the next check, state files, and entries that a follower must still store when its leader has more space. On a small
-#: disk, the reserve is its size divided by `_RESERVE_DIVISOR`.
+#: the next check, state files, and entries that a follower must still store when its leader has more space.
 _RESERVE_MAX: Final = 64 << 20
+#: Divisor of the disk size that gives the reserve on a small disk.
 _RESERVE_DIVISOR: Final = 8
 
 
@@ -90,7 +90,7 @@ class DiskSpace:
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
         self._path = path
-        self._is_short = False
+        self._is_low = False
 
     def shortage(self) -> str | None:
         """Check whether there is enough free space to accept writes.
@@ -105,9 +105,9 @@ class DiskSpace:
         """
         free, size = self._fs.free_space(self._path)
         required = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
-        if self._is_short:
+        if self._is_low:
             required += required // 4
-        self._is_short = free < required
-        if not self._is_short:
+        self._is_low = free < required
+        if not self._is_low:
             return None
         return f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"

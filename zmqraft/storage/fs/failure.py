@@ -34,7 +34,7 @@ class FailStop:
         self.failure: BaseException | None = None
 
     def fail(self, cause: BaseException) -> None:
-        """Reject all further writes. Only the first cause is kept."""
+        """Reject all further writes. Only the first ``cause`` is kept."""
         if self.failure is None:
             self.failure = cause
 
@@ -47,13 +47,25 @@ class FailStop:
             ) from self.failure
 
     def write_failed(self, action: str, error: BaseException) -> None:
-        """Record a failed write, and raise StorageFailedError unless ``error`` is an interrupt or exit."""
+        """Record a failed write.
+
+        Args:
+            action: The failed operation, phrased to follow "cannot".
+            error: The exception that the operation raised.
+
+        Raises:
+            StorageFailedError: Always, unless ``error`` is an interrupt or exit.
+        """
         self.fail(error)
         if isinstance(error, Exception):
             raise StorageFailedError(f"{self._name}: cannot {action}: {describe(error)}") from error
 
     def writing(self, action: str) -> _Writing:
-        """Return a context manager that raises StorageFailedError if this or an earlier write fails."""
+        """Return a context manager that raises StorageFailedError if this or an earlier write fails.
+
+        Args:
+            action: The operation, phrased to follow "cannot" in the error message.
+        """
         return _Writing(self, action)
 
 

@@ -30,8 +30,8 @@ with contextlib.suppress(ImportError):
 class FileSystem(ABC):
     """The operating system services that storage needs: files, the wall clock and the host name.
 
-    Handles are integers and paths are strings. Methods raise `OSError` like the corresponding system calls. There are
-    no short reads or writes: `pwrite` writes everything, and `pread` returns less only at the end of the file.
+    Handles are integers and paths are strings. Methods raise `OSError` like the corresponding system calls. Reads and
+    writes are never short: `pwrite` writes everything, and `pread` returns less only at the end of the file.
     """
 
     @abstractmethod
@@ -52,8 +52,8 @@ class FileSystem(ABC):
         """
 
     @contextlib.contextmanager
-    def opened(self, path: str, *, write: bool = False, truncate: bool = False) -> Iterator[int]:
-        """Open a file as `open` does, and close it when the ``with`` block exits."""
+    def open_scoped(self, path: str, *, write: bool = False, truncate: bool = False) -> Iterator[int]:
+        """Open a file for the duration of a ``with`` block. Takes the same arguments as `open`, except ``create``."""
         handle = self.open(path, write=write, truncate=truncate)
         try:
             yield handle
@@ -62,30 +62,30 @@ class FileSystem(ABC):
 
     @abstractmethod
     def close(self, handle: int) -> None:
-        """Close a file, or release a lock."""
+        """Close the file or release the lock that ``handle`` refers to."""
 
     @abstractmethod
     def pread(self, handle: int, size: int, offset: int) -> bytes:
-        """Return ``size`` bytes from ``offset``, or fewer at the end of the file."""
+        """Read ``size`` bytes at ``offset`` from the file ``handle``, or fewer at the end of the file."""
 
     @abstractmethod
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
-        """Write all of ``data`` at ``offset``."""
+        """Write all of ``data`` to the file ``handle`` at ``offset``."""
 
     @abstractmethod
     def fdatasync(self, handle: int) -> None:
-        """Flush the file's data and size to disk."""
+        """Flush the data and size of the file ``handle`` to disk."""
 
     @abstractmethod
     def is_at(self, handle: int, path: str) -> bool:
-        """Return whether ``path`` still refers to this open file, which was not deleted, moved or replaced."""
+        """Return whether ``path`` still refers to the file ``handle``, which was not deleted, moved or replaced."""
 
     def is_deleted(self, handle: int, path: str) -> bool:
-        """Return whether this open file was deleted from ``path``. Faster than `is_at`, but may miss a move."""
+        """Return whether the file ``handle`` was deleted from ``path``. Faster than `is_at`, but may miss a move."""
         return not self.is_at(handle, path)
 
     def check_at(self, handle: int, path: str) -> None:
-        """Check that ``path`` still refers to this open file; otherwise its data is lost when the process exits.
+        """Check that ``path`` still refers to the file ``handle``; otherwise its data is lost when the process exits.
 
         Raises:
             FileNotFoundError: The file was deleted, moved or replaced.
@@ -99,35 +99,41 @@ class FileSystem(ABC):
 
     @abstractmethod
     def sync_directory(self, path: str) -> None:
-        """Flush a directory, making creations, renames, links and unlinks in it durable."""
+        """Flush the directory ``path``, making creations, renames, links and unlinks in it durable."""
 
     @abstractmethod
     def truncate(self, handle: int, size: int) -> None:
-        """Truncate or extend the file to ``size`` bytes."""
+        """Truncate or extend the file ``handle`` to ``size`` bytes."""
 
     @abstractmethod
     def allocate(self, handle: int, offset: int, size: int) -> None:
-        """Preallocate a byte range like ``posix_fallocate``, extending the file with zeros if necessary."""
+        """Preallocate a byte range like ``posix_fallocate``, extending the file with zeros if necessary.
+
+        Args:
+            handle: The open file.
+            offset: Start of the range, in bytes.
+            size: Length of the range, in bytes.
+        """
 
     @abstractmethod
     def size(self, handle: int) -> int:
-        """Return the size of the file in bytes."""
+        """Return the size of the file ``handle`` in bytes."""
 
     @abstractmethod
     def kind(self, path: str) -> str | None:
-        """Return ``"file"``, ``"directory"``, ``"other"``, or None if the path does not exist."""
+        """Return ``"file"``, ``"directory"``, ``"other"``, or None if ``path`` does not exist."""
 
     @abstractmethod
     def listdir(self, path: str) -> list[str]:
-        """Return the names in a directory, sorted."""
+        """Return the names in the directory ``path``, sorted."""
 
     @abstractmethod
     def mkdir(self, path: str) -> None:
-        """Create a directory. Its parent must exist."""
+        """Create the directory ``path``. Its parent must exist."""
 
     @abstractmethod
     def rename(self, source: str, target: str) -> None:
-        """Rename a file or directory. A file at the target is replaced atomically."""
+        """Rename the file or directory ``source``. A file at ``target`` is replaced atomically."""
 
     @abstractmethod
     def link(self, source: str, target: str) -> None:
@@ -135,15 +141,15 @@ class FileSystem(ABC):
 
     @abstractmethod
     def unlink(self, path: str) -> None:
-        """Remove a file's directory entry."""
+        """Remove the directory entry of the file ``path``."""
 
     @abstractmethod
     def rmdir(self, path: str) -> None:
-        """Remove an empty directory."""
+        """Remove the empty directory ``path``."""
 
     @abstractmethod
     def lock(self, path: str) -> int:
-        """Acquire an exclusive lock on a directory.
+        """Acquire an exclusive lock on the directory ``path``.
 
         Returns:
             A handle that holds the lock until it is closed.
@@ -153,11 +159,11 @@ class FileSystem(ABC):
         """
 
     def is_locked_by_another(self, path: str) -> bool:
-        """Return whether another process is known to have locked the directory."""
+        """Return whether another process is known to have locked the directory ``path``."""
         return False
 
     def lock_holder(self, path: str) -> int | None:
-        """Return the PID of the process that holds the directory's lock, or None if unknown. Does not lock."""
+        """Return the PID of the process that has locked the directory ``path``, or None if unknown. Does not lock."""
         return None
 
     @abstractmethod

@@ -24,7 +24,7 @@ class OverlayFileSystem(FileSystem):
         self._removed: set[str] = set()
 
     @property
-    def changed(self) -> list[str]:
+    def changed_paths(self) -> list[str]:
         """The paths that would have been written, renamed or removed."""
         return sorted({*self._changed, *self._removed})
 

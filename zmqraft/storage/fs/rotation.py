@@ -1,4 +1,4 @@
-"""Replace a file or directory, keeping the old one under a timestamped name like ``snap-2026-11-23-025359-4920``.
+"""Replace a file or directory, keeping the old version under a timestamped name like ``snap-2026-11-23-025359-4920``.
 
 Replacing a file is atomic: even after a crash, its path refers to the complete old or the complete new content.
 """
@@ -43,7 +43,7 @@ def _rotated_name(fs: FileSystem, path: str) -> str:
 
 
 def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
-    """Return the rotated versions of a path except the newest ``kept_max``, or none if listing fails."""
+    """Return the rotated versions of a path except the newest ``kept_max``, or [] if listing fails."""
     directory, name = PurePath(path).parent, PurePath(path).name
     pattern = re.compile(re.escape(name) + _TIMESTAMP)
     try:
@@ -106,7 +106,7 @@ def backup_file(fs: FileSystem, path: str, directory: str) -> str:
     """Durably copy a file into ``directory`` under a timestamped name, and return the copy's path."""
     name = _rotated_name(fs, str(PurePath(directory) / PurePath(path).name))
     temporary = name + TEMPORARY_SUFFIX
-    with fs.opened(path) as source, fs.opened(temporary, write=True, truncate=True) as target:
+    with fs.open_scoped(path) as source, fs.open_scoped(temporary, write=True, truncate=True) as target:
         offset = 0
         while chunk := fs.pread(source, _COPY_SIZE, offset):
             fs.pwrite(target, chunk, offset)

@@ -25,9 +25,9 @@ REMEDY: Final = (
 )
 
 _HEAD: Final = struct.Struct("<4sI")
-#: A header with more segments is corrupt. This bounds the time spent parsing garbage.
+#: Maximum number of segments in a valid header. This bounds the time spent parsing garbage.
 _SEGMENTS_MAX: Final = 64
-#: Larger META segments are ignored.
+#: Maximum size of a META segment in bytes. Larger segments are ignored.
 _META_SIZE_MAX: Final = 65536
 
 
@@ -79,7 +79,7 @@ def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: by
         if data_offset + length > size:
             problem = f"segment {token!r} at offset {offset} has {length} bytes; the file ends at {size}"
             raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
-        # If a token occurs twice, the first one wins.
+        # If a token occurs twice, the first segment wins.
         segments.setdefault(token, Segment(data_offset, length))
         offset = data_offset + length + -length % 4
     raise corruption_error(path, f"no segment {last!r} among the first {_SEGMENTS_MAX}", offset)
@@ -96,7 +96,7 @@ def encode_meta(fs: FileSystem) -> bytes:
 
 
 def read_meta(fs: FileSystem, handle: int, segments: dict[bytes, Segment]) -> dict[str, Any]:
-    """Return the META map. It is informational, so a missing or unreadable one yields an empty map."""
+    """Return the META map. It is informational, so a missing or unreadable segment yields an empty map."""
     segment = segments.get(b"META")
     if segment is None or segment.length > _META_SIZE_MAX:
         return {}

@@ -3,35 +3,35 @@
 On disk, between META and ITMZ (docs/protocol.md, "Checksums"; integers are little-endian)::
 
     CRCS  20 + 4 x capacity bytes:
-          the record:  version 1, state, count, end, and the CRC32C of these 16 bytes; 4 bytes each
+          status record:  version 1, state, count, end, and the CRC32C of these 16 bytes; 4 bytes each
           then 4 bytes for each entry of the table: its checksum, or 0 if none was stored
 
-An entry's checksum covers its bytes (including term and request id), its index, its end offset and a mark; see
-`zmqraft.storage._checksums`. The entries written between two syncs form a *sync group*, whose first entry carries one
-of these marks:
+An entry's checksum covers its bytes (including term and request id), its index, its end offset and a *sync mark*, a
+2-bit flag; see `zmqraft.storage._checksums`. The entries written between two syncs form a *sync group*. Its first entry
+has one of these marks, and the other entries have ``NONE``:
 
 - ``DURABLE``: everything before this group was durable when the entry was written.
 - ``SYNCING``: the previous group was still being synced. Only one sync runs at a time, so everything before that group
   was durable.
 
-The record identifies the last writer. Its count and end describe a prefix of the entries: their number, and their end
-offset from the start of the data.
+The *status record* identifies the last writer. Its count and end describe a prefix of the entries: their number, and
+their end offset from the start of the data.
 
 - ``OPEN``: zmqraft opened the file for writing, and the prefix was durable at that point.
 - ``CLOSED``: zmqraft finished the file. It held exactly this prefix, all of it durable.
 - ``TRUNCATING``: zmqraft is removing the entries after the prefix. Earlier records no longer apply.
 - A record that fails its own CRC was torn by a crash. Like ``TRUNCATING``, it guarantees nothing.
 
-Sync ordering makes the record reliable. OPEN is durable before the first append, and TRUNCATING before the first offset
-is zeroed. CLOSED is written only after all entries are durable.
+Sync ordering makes the record reliable. OPEN is durable before the first append, and TRUNCATING is durable before the
+first offset is zeroed. CLOSED is written only after all entries are durable.
 
 zmq-raft never modifies this segment, so a reader can determine who wrote an entry and whether it is intact:
 
 - A matching checksum verifies the entry. With the mark ``DURABLE``, it also proves that all earlier entries were
-  durable. With ``SYNCING``, it proves that for the entries before the previous marked one.
+  durable. With ``SYNCING``, it proves that all entries before the previous sync group were durable.
 - A checksum of 0 proves nothing: zmq-raft wrote the entry, or a crash lost the checksum's sector.
 - If the record is CLOSED but the table has a different count or end, zmq-raft wrote last, and mismatching entries at
-  the end are its own.
+  the end are attributed to zmq-raft.
 - If the record is OPEN, or CLOSED with the same count and end, a mismatching entry is torn (see ``torn_tail``) or
   corrupt.
 
@@ -66,9 +66,9 @@ _POLYNOMIAL: Final = 0x82F63B78
 _MARK_BITS: Final = 3
 
 
-def mark_of(slot: int) -> int:
-    """Return the mark in a checksum."""
-    return slot & _MARK_BITS
+def mark_of(checksum: int) -> int:
+    """Return the sync mark of a checksum."""
+    return checksum & _MARK_BITS
 
 
 class FileState(IntEnum):
@@ -93,7 +93,7 @@ class Record(NamedTuple):
 
 
 def decode_record(data: bytes) -> Record:
-    """Decode a record. A torn one becomes a TRUNCATING record that matches no entry."""
+    """Decode a record. A torn record becomes a TRUNCATING record that matches no entry."""
     record = data[: _RECORD.size]
     if len(data) == RECORD_SIZE and _CRC.unpack_from(data, _RECORD.size)[0] == crc32c(record):
         version, state, count, end = _RECORD.unpack(record)
@@ -102,14 +102,14 @@ def decode_record(data: bytes) -> Record:
     return Record(FileState.TRUNCATING, _NO_POSITION)
 
 
-def is_partial_checksum(data: bytes | memoryview, index: int, end: int, slot: int) -> bool:
-    """Return whether ``slot`` is a prefix of the entry's checksum, left by a process killed while backfilling it."""
-    checksum = crc32c(POSITION.pack(index, end), crc32c(data)) & ~_MARK_BITS
-    return any(slot == checksum & (1 << size) - 1 for size in (8, 16, 24))
+def is_partial_checksum(data: bytes | memoryview, index: int, end: int, checksum: int) -> bool:
+    """Return whether ``checksum`` is only a prefix of the correct value, left by an interrupted backfill."""
+    expected = crc32c(POSITION.pack(index, end), crc32c(data)) & ~_MARK_BITS
+    return any(checksum == expected & (1 << size) - 1 for size in (8, 16, 24))
 
 
-def is_one_bit_off(data: bytes, index: int, end: int, slot: int) -> bool:
-    """Check whether a single bit flip, in the entry or in its checksum ``slot``, explains their mismatch.
+def is_one_bit_off(data: bytes, index: int, end: int, checksum: int) -> bool:
+    """Check whether a single bit flip, in the entry or in its ``checksum``, explains their mismatch.
 
     Returns:
         True if so. With a 30-bit checksum, a torn write of n bits is a false positive with probability n / 2**30.
@@ -117,11 +117,11 @@ def is_one_bit_off(data: bytes, index: int, end: int, slot: int) -> bool:
     crc = crc32c(POSITION.pack(index, end), crc32c(data))
     for mark, mask in enumerate(MARK_MASKS):
         expected = (crc ^ mask) & ~_MARK_BITS | mark
-        if (expected ^ slot).bit_count() == 1:
+        if (expected ^ checksum).bit_count() == 1:
             return True
-    if slot & _MARK_BITS >= len(MARK_MASKS):
+    if checksum & _MARK_BITS >= len(MARK_MASKS):
         return False
-    difference = (crc ^ MARK_MASKS[slot & _MARK_BITS] ^ slot) & ~_MARK_BITS
+    difference = (crc ^ MARK_MASKS[checksum & _MARK_BITS] ^ checksum) & ~_MARK_BITS
     # The mark has replaced the two lowest bits, so try all their values.
     return any(_is_single_bit_error(difference | low, 8 * (len(data) + POSITION.size)) for low in range(4))
 

@@ -27,8 +27,9 @@ class LogDirectory:
     def __init__(self, fs: FileSystem, path: str) -> None:
         self.fs = fs
         self.path = path
-        # Staging files next to the log directory: one preallocated, and one created on demand.
+        # The spare file: the next index file, preallocated beside the log directory.
         self._spare_path = f"{path}.next"
+        # Staging path for an index file that is created on demand.
         self._new_path = f"{path}.new"
         # A marker file. While it exists, a snapshot is replacing the log, so the log may be missing.
         self._replaced_path = f"{path}.replaced"
@@ -48,15 +49,15 @@ class LogDirectory:
         return sorted(files)
 
     def check_exists(self) -> None:
-        """Raise ConfigurationError if there is no index file, unless a snapshot was replacing the log."""
+        """Raise ConfigurationError if no index file exists, unless a snapshot was replacing the log."""
         if not self.index_files() and self.fs.kind(self._replaced_path) is None:
             raise ConfigurationError(
-                f"the log {self.path} is missing, although this peer has been a member of a cluster: mount or restore "
-                "it; if it is lost, delete the whole data directory, and the peer copies the log from the others"
+                f"the log {self.path} is missing, although this peer has been a cluster member; mount or restore "
+                "it or, if it is lost, delete the whole data directory to resync from the other peers"
             )
 
     def archive(self) -> None:
-        """Durably rename the log to a timestamped name. Until `finish_replacement`, there may be no log."""
+        """Durably rename the log to a timestamped name. Until `finish_replacement`, the log may be missing."""
         self.fs.close(self.fs.open(self._replaced_path, write=True, truncate=True))
         self.fs.sync_directory(str(PurePath(self.path).parent))
         rotate_directory(self.fs, self.path)
@@ -94,7 +95,7 @@ class LogDirectory:
     def create_spare(self, first_index: int, capacity: int) -> IndexFile:
         """Create an empty index file next to the log directory, for `install_spare` to move into the log.
 
-        zmq-raft rejects a log in which an empty file follows one that is not full, so it cannot be created in place.
+        zmq-raft rejects a log in which an empty file follows a partially filled file, so it cannot be created in place.
 
         Returns:
             The durable, open file.
@@ -122,15 +123,15 @@ class LogDirectory:
     def remove_files(self, paths: list[str]) -> None:
         """Unlink files in order, syncing after each.
 
-        With a single sync at the end, a crash could persist a later unlink but not an earlier one, leaving a gap in the
-        log.
+        With a single sync at the end, a crash could persist a later unlink but not an earlier unlink, leaving a gap in
+        the log.
         """
         for path in paths:
             self.fs.unlink(path)
             self.fs.sync_directory(str(PurePath(path).parent))
 
     def sync_path_of(self, path: str) -> None:
-        """Sync every directory from that of an index file up to the parent of the log directory.
+        """Sync all ancestors of an index file, up to the parent of the log directory.
 
         An earlier process may have been killed after creating these directories and before syncing them.
         """

@@ -4,7 +4,7 @@ The log recovers from a crash at any point, because every operation orders its w
 
 - **Append.** `FileLog.append` writes the entries, then their checksums, then their offsets. `FileLog.sync` makes them
   durable with one fdatasync. If a crash comes first, the checksums show what was lost (see ``torn_tail``).
-- **Rollover.** Only the newest file can have unsynced entries. It is synced and marked closed before the next one is
+- **Rollover.** Only the newest file can have unsynced entries. It is synced and marked closed before the next file is
   added. The next file's header, name and directories are durable before its first entry is written.
 - **Preallocation.** The newest file is allocated ahead of the entries, so a sync need not update the file size.
   `FileLog.preallocate` extends that allocation and creates a spare next file, possibly in another thread. The spare is
@@ -12,10 +12,10 @@ The log recovers from a crash at any point, because every operation orders its w
 - **Truncation.** `FileLog.truncate_after` durably empties files from the newest backward, ending with the file that
   holds the new last entry. Only then does it unlink the emptied files, newest first. A crash leaves a longer log, but
   never a gap.
-- **Compaction.** The new snapshot is durably renamed over the old one before the first index advances.
-  `FileLog.begin_prune` then unlinks obsolete files, oldest first. If the snapshot lacks their request ids, they are
-  kept until those expire.
-- **Snapshot installation.** A leader's snapshot is also renamed over the old one. If the log does not contain the
+- **Compaction.** The new snapshot is durably renamed over the old snapshot before the first index advances.
+  `FileLog.begin_prune` then unlinks obsolete files, oldest first. Files whose request ids the snapshot lacks are kept
+  until the ids expire.
+- **Snapshot installation.** A leader's snapshot is also renamed over the old snapshot. If the log does not contain the
   snapshot's last entry, the log directory is archived and replaced with an empty log. After a crash in between, the log
   ends before the snapshot or conflicts with its term, and opening the log completes the replacement (see ``opening``).
 - **Failure.** After a failed write or sync, nothing is written or retried. ``failure`` holds the cause.
@@ -57,11 +57,11 @@ from zmqraft.storage.log.tail_cache import TAIL_CACHE_SIZE_MAX, TailCache
 from zmqraft.storage.log.torn_tail import Findings
 from zmqraft.storage.request_index import RequestIndex
 
-#: At most this many index files are open at once.
+#: Maximum number of open index files.
 _OPEN_FILES_MAX: Final = 64
-#: Preallocation step in bytes. An append that has to allocate synchronously uses a quarter of it.
+#: Preallocation step in bytes. An append that has to allocate synchronously uses a quarter step.
 _ALLOCATION_SIZE: Final = 4 << 20
-#: The spare file is zero-filled if the average batch in the current file is smaller than this, which makes syncs up to
+#: Average batch size in bytes below which the spare file is zero-filled. Zero-filling makes syncs up to
 #: three times as fast. With larger batches, the disk is busy anyway.
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
 
@@ -101,7 +101,7 @@ class FileLog(IndexedLog):
         self._files = contents.files
         self._snapshots = snapshots
         self._limits = limits
-        # Whether the newest file has unsynced writes. The other files never have any.
+        # Whether the newest file has unsynced writes. Older files are always synced.
         self._dirty = False
         # Held from `begin_sync` until the sync has returned.
         self._syncing = threading.Lock()
@@ -117,7 +117,7 @@ class FileLog(IndexedLog):
         self._batch_count = 0
         # Held while files are created, allocated, added, removed or truncated.
         self._files_lock = threading.Lock()
-        # Set while the writer waits for that lock, so that `preallocate` releases it early; see `_locked_files`.
+        # Set while the writer waits for `_files_lock`, so that `preallocate` releases it early; see `_locked_files`.
         self._files_contended = False
         # Held while unneeded files are removed, and while a snapshot replaces the log.
         self._removing = threading.Lock()
@@ -147,12 +147,13 @@ class FileLog(IndexedLog):
             capacity: Entries per index file, a power of two. An existing log keeps its own capacity.
             request_id_ttl: Retention of request ids in milliseconds, measured by their timestamps. None keeps them
                 forever.
-            request_id_cache_max: Above this many request ids, the oldest are evicted early. None means no limit.
+            request_id_cache_max: Maximum number of cached request ids. The oldest are evicted first. None means no
+                limit.
             data_size_max: Exclusive upper bound on the total size of the entries in one file, in bytes.
             open_files_max: Maximum number of open index files.
             tail_cache_size_max: Approximate memory limit of the cache of recent entries, in bytes.
             allocation_size: Preallocation step in bytes. 0 disables preallocation.
-            old_snapshots_max: Number of replaced snapshots to keep, and of replaced logs.
+            old_snapshots_max: Number of replaced snapshots to keep. The same limit applies to replaced logs.
             must_exist: Fail instead of creating a new log.
             fs: The file system to use.
 
@@ -166,7 +167,7 @@ class FileLog(IndexedLog):
         """
         if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or capacity & (capacity - 1):
             raise ConfigurationError(
-                f"the capacity of index files must be a power of two up to {INDEX_FILE_CAPACITY_MAX}, not {capacity}"
+                f"the index file capacity must be a power of two up to {INDEX_FILE_CAPACITY_MAX}, not {capacity}"
             )
         # Opening runs crash recovery, which would destroy the in-flight entries of a running peer.
         if fs.is_locked_by_another(str(PurePath(path).parent)):
@@ -197,7 +198,7 @@ class FileLog(IndexedLog):
 
     @property
     def path(self) -> str:
-        """The directory of the index files."""
+        """The log directory."""
         return self._directory.path
 
     @property
@@ -217,7 +218,7 @@ class FileLog(IndexedLog):
             return file.read(first, min(last, file.last_index), size_max)
 
     def index_files(self) -> list[tuple[str, int, int]]:
-        """Return ``(path, first index, last index)`` of every file, including compacted ones not yet pruned."""
+        """Return ``(path, first index, last index)`` of every file, including compacted, unpruned files."""
         return [(file.path, file.first_index, file.last_index) for file in self._files]
 
     # --- writing --------------------------------------------------------------------------------------------------
@@ -228,7 +229,7 @@ class FileLog(IndexedLog):
             return
         if batch.size >= self._limits.data_size_max:
             self._check_entry_sizes(batch)
-        # Inlines `writing` to keep its call overhead off the write path, as does `sync`.
+        # `append` and `sync` inline `writing`, to keep its call overhead off the write path.
         try:
             self._write(batch)
             self._indexes.add(batch, runs)
@@ -275,7 +276,7 @@ class FileLog(IndexedLog):
         return MARK_DURABLE
 
     def _start_file(self, first_index: int) -> None:
-        """Sync and close the newest file, then roll over to the next one."""
+        """Sync and close the newest file, then roll over to the next file."""
         self._batch_count = 0
         self._wait_for_sync()
         self._sync_newest()
@@ -284,7 +285,7 @@ class FileLog(IndexedLog):
             full.finish()
             if self._spare is not None and self._spare.first_index == first_index:
                 file, self._spare = self._spare, None
-                # Add it first, so that it is closed with the others if anything fails.
+                # Add it first, so that it is closed with the other files if anything fails.
                 self._files.append(file)
                 self._directory.install_spare(file)
             else:
@@ -330,7 +331,7 @@ class FileLog(IndexedLog):
                 with self.writing(f"preallocate the file for entry {first_index}"):
                     self._close_spare()
                     self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
-                    # The next file will probably have about as much data as this one.
+                    # The next file will probably have about as much data as the newest file.
                     size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
                     size = min(size, 4 * limits.allocation_size, limits.data_size_max)
                     if newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count:
@@ -389,7 +390,7 @@ class FileLog(IndexedLog):
         return sync
 
     def _wait_for_sync(self) -> None:
-        """Wait for the sync from `begin_sync`, if one is running. Raises StorageFailedError if it failed."""
+        """Wait for the sync from `begin_sync`, if any. Raises StorageFailedError if it failed."""
         with self._syncing:
             self.check_writable()
 
@@ -434,8 +435,8 @@ class FileLog(IndexedLog):
             else:
                 with wrap_os_errors(f"read {file.path}"):
                     self._touch(file)
-                    after = file.file_offset(min(last, file.last_index) + 1)
-                    size += after - file.file_offset(max(first, file.first_index))
+                    end = file.file_offset(min(last, file.last_index) + 1)
+                    size += end - file.file_offset(max(first, file.first_index))
         return size
 
     def begin_snapshot(self, index: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
@@ -563,7 +564,7 @@ class FileLog(IndexedLog):
         return bisect_right(self._files, index, key=_FIRST_INDEX) - 1
 
     def _touch(self, file: IndexFile) -> None:
-        """Mark a file as recently used, and release the least recently used one if too many are open."""
+        """Mark a file as recently used, and release the least recently used file if too many are open."""
         if file is self._files[-1]:
             return
         self._recent[file.first_index] = file

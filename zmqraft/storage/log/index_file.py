@@ -60,9 +60,10 @@ _ITMZ: Final = b"ITMZ"
 _VERSION: Final = 1
 #: Token, length, version, capacity, first index.
 _HEAD: Final = struct.Struct("<4sIIIQ")
-#: Where the table of offsets begins in every index file.
+#: Start of the offset table in every index file, in bytes.
 TABLE_OFFSET: Final = _HEAD.size
-_SLOT_SIZE: Final = 4
+#: Size of one end offset or checksum, in bytes.
+_FIELD_SIZE: Final = 4
 #: Read size in bytes, a trade-off between system calls and memory.
 _READ_SIZE: Final = 1 << 20
 #: Write size for zero-filling, in bytes. Each write delays the syncs of other files.
@@ -86,9 +87,9 @@ def index_file_name(first_index: int) -> str:
 class Part(NamedTuple):
     """A run of consecutive entries, or the error for a corrupt entry."""
 
-    found: EntryBatch | CorruptionError
+    result: EntryBatch | CorruptionError
     #: None if the entries match their checksums. Otherwise the stored checksum, which is 0 if there is none.
-    slot: int | None
+    checksum: int | None
 
 
 class IndexFile:
@@ -105,9 +106,9 @@ class IndexFile:
         data_size: Total size of the entries in bytes.
         allocated: Preallocated bytes of data. Call `allocate` before writing more.
         meta: The META map, with the keys ``created`` and ``hostname``.
-        record: The state record that zmqraft wrote last, or None if the file has no checksums.
+        record: The status record that zmqraft wrote last, or None if the file has no checksums.
         leftover_count: Number of nonzero offsets after the last entry, left by an interrupted truncation.
-        unordered_end: The offset after the last entry's if it is out of order (perhaps partially written), or None.
+        unordered_end: The first out-of-order end offset in the table (perhaps partially written), or None.
         table_error: The error for ``unordered_end``, unless a crash explains it.
     """
 
@@ -125,7 +126,7 @@ class IndexFile:
         _, length, version, capacity, first_index = _HEAD.unpack(head)
         if version != _VERSION:
             raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
-        if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or length != 16 + _SLOT_SIZE * capacity:
+        if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or length != 16 + _FIELD_SIZE * capacity:
             raise corruption_error(
                 path, f"capacity {capacity} at offset 12 contradicts the length {length} at offset 4", 12
             )
@@ -135,12 +136,12 @@ class IndexFile:
         self.capacity: int = capacity
         self.data_offset = segments[_ITMZ].offset
         self.meta = read_meta(fs, handle, segments)
-        # Where the checksums begin in the file; 0 if it has none.
-        self._slots_offset = 0
+        # File offset of the checksums, or 0 if the file has none.
+        self._checksums_offset = 0
         self.record: Record | None = None
         checksums = segments.get(CRCS)
-        if checksums is not None and checksums.length == RECORD_SIZE + _SLOT_SIZE * capacity:
-            self._slots_offset = checksums.offset + RECORD_SIZE
+        if checksums is not None and checksums.length == RECORD_SIZE + _FIELD_SIZE * capacity:
+            self._checksums_offset = checksums.offset + RECORD_SIZE
             self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
         self.allocated = _UNBOUNDED
         self.count = 0
@@ -172,12 +173,12 @@ class IndexFile:
         """
         if not (1 <= capacity <= INDEX_FILE_CAPACITY_MAX and 1 <= first_index <= INTEGER_MAX):
             raise ValueError(f"{path}: an index file cannot have first index {first_index} and capacity {capacity}")
-        head = _HEAD.pack(_RLOG, 16 + _SLOT_SIZE * capacity, _VERSION, capacity, first_index)
-        checksums = Record(FileState.OPEN).encode() + bytes(_SLOT_SIZE * capacity)
+        head = _HEAD.pack(_RLOG, 16 + _FIELD_SIZE * capacity, _VERSION, capacity, first_index)
+        checksums = Record(FileState.OPEN).encode() + bytes(_FIELD_SIZE * capacity)
         segments = encode_meta(fs), encode_segment(CRCS, checksums), encode_segment(_ITMZ)
         handle = fs.open(path, write=True, create=True)
         try:
-            fs.pwrite(handle, b"".join((head, bytes(_SLOT_SIZE * capacity), *segments)), 0)
+            fs.pwrite(handle, b"".join((head, bytes(_FIELD_SIZE * capacity), *segments)), 0)
             fs.fdatasync(handle)
             file = cls(fs, path, handle)
         except BaseException:
@@ -216,7 +217,7 @@ class IndexFile:
 
     def read_table(self) -> array[int]:
         """Read the whole offset table from disk."""
-        return table_of(self._fs.pread(self.handle, _SLOT_SIZE * self.capacity, TABLE_OFFSET))
+        return table_of(self._fs.pread(self.handle, _FIELD_SIZE * self.capacity, TABLE_OFFSET))
 
     def _read_table(self) -> None:
         table = self.read_table()
@@ -233,10 +234,21 @@ class IndexFile:
         self.data_size = ends[-1] if ends else 0
         self.leftover_count = len(table) - self.count - table[self.count :].count(0)
 
-    def unordered_error(self, position: int, end: int, before: int) -> CorruptionError:
-        """Build the error for an offset that does not exceed the previous one."""
-        index, offset = self.first_index + position, TABLE_OFFSET + _SLOT_SIZE * position
-        problem = f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {before}"
+    def unordered_error(self, position: int, end: int, previous_end: int) -> CorruptionError:
+        """Build the error for an offset that does not exceed the previous offset.
+
+        Args:
+            position: The entry's position.
+            end: The entry's stored end offset.
+            previous_end: The previous entry's end offset.
+
+        Returns:
+            The error, with the location of the stored offset.
+        """
+        index, offset = self.first_index + position, TABLE_OFFSET + _FIELD_SIZE * position
+        problem = (
+            f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {previous_end}"
+        )
         return corruption_error(self.path, problem, offset, index)
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -254,7 +266,7 @@ class IndexFile:
     @property
     def has_checksums(self) -> bool:
         """Whether the file stores checksums of its entries."""
-        return self._slots_offset > 0
+        return self._checksums_offset > 0
 
     @property
     def may_be_torn(self) -> bool:
@@ -285,28 +297,28 @@ class IndexFile:
     def ends(self) -> array[int]:
         """The end offsets of the entries from the start of the data, reloaded on demand after `release`."""
         if self._ends is None:
-            ends = table_of(self._fs.pread(self.handle, _SLOT_SIZE * self.count, TABLE_OFFSET))
+            ends = table_of(self._fs.pread(self.handle, _FIELD_SIZE * self.count, TABLE_OFFSET))
             if len(ends) != self.count or (self.count and ends[-1] != self.data_size):
                 raise corruption_error(self.path, "the table of offsets has changed while in use")
             self._ends = ends
         return self._ends
 
     def file_offset(self, index: int) -> int:
-        """Return the byte offset of an entry in the file. For ``last_index + 1``, return the end of the data."""
+        """Return the file offset of entry ``index`` in bytes, or the end of the data for ``last_index + 1``."""
         return self.data_offset + self.start_of(index - self.first_index)
 
-    def slot_ranges(self, index: int) -> tuple[range, range]:
-        """Return the byte ranges of an entry's end offset and checksum in the file."""
-        position = _SLOT_SIZE * (index - self.first_index)
-        offset, slot = TABLE_OFFSET + position, self._slots_offset + position
-        return range(offset, offset + _SLOT_SIZE), range(slot, slot + _SLOT_SIZE)
+    def metadata_ranges(self, index: int) -> tuple[range, range]:
+        """Return the byte ranges in the file that hold the end offset and the checksum of entry ``index``."""
+        position = _FIELD_SIZE * (index - self.first_index)
+        offset, checksum = TABLE_OFFSET + position, self._checksums_offset + position
+        return range(offset, offset + _FIELD_SIZE), range(checksum, checksum + _FIELD_SIZE)
 
     def file_size(self) -> int:
         """Return the actual size of the file in bytes."""
         return self._fs.size(self.handle)
 
     def start_of(self, position: int) -> int:
-        """Return the start of the entry at a position, in bytes from the start of the data."""
+        """Return the start of the entry at ``position``, in bytes from the start of the data."""
         return self.ends[position - 1] if position else 0
 
     def count_within(self, size: int) -> int:
@@ -318,7 +330,7 @@ class IndexFile:
         return self._fs.pread(self.handle, max(stop - start, 0), self.data_offset + start)
 
     def entry_bytes(self, position: int) -> bytes:
-        """Read the entry at a position without verifying it."""
+        """Read the entry at ``position`` without verifying it."""
         return self.read_bytes(self.start_of(position), self.ends[position])
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
@@ -335,13 +347,13 @@ class IndexFile:
         Raises:
             CorruptionError: The entry ``first`` is corrupt.
         """
-        found = next(self.parts(first, last, size_max)).found
-        if isinstance(found, CorruptionError):
-            raise found
-        return found
+        result = next(self.parts(first, last, size_max)).result
+        if isinstance(result, CorruptionError):
+            raise result
+        return result
 
     def parts(self, first: int, last: int, size_max: int = _READ_SIZE) -> Iterator[Part]:
-        """Read and verify consecutive entries, continuing past corrupt ones.
+        """Read and verify consecutive entries, continuing past corrupt entries.
 
         Args:
             first: Index of the first entry, which must be in the file.
@@ -359,14 +371,14 @@ class IndexFile:
             if not unmatched and complete == high:
                 yield from self._batches(data, low, high, None)
                 continue
-            for slot, run in groupby(range(low, complete), dict(unmatched).get):
+            for checksum, run in groupby(range(low, complete), dict(unmatched).get):
                 positions = list(run)
-                if slot and not self.modified_by_zmq_raft:
-                    yield from (Part(self.checksum_error(position), slot) for position in positions)
+                if checksum and not self.modified_by_zmq_raft:
+                    yield from (Part(self.checksum_error(position), checksum) for position in positions)
                     continue
                 start, stop = positions[0], positions[-1] + 1
                 chunk = data[self.start_of(start) - base : self.start_of(stop) - base]
-                yield from self._batches(chunk, start, stop, slot)
+                yield from self._batches(chunk, start, stop, checksum)
             for position in range(complete, high):
                 end = self.data_offset + self.ends[position]
                 problem = f" should end at {end}, but the file ends at {self.file_size()}"
@@ -380,25 +392,27 @@ class IndexFile:
             yield low, high, self.read_bytes(start, self.ends[high - 1])
             low = high
 
-    def _batches(self, data: bytes, low: int, high: int, slot: int | None) -> Iterator[Part]:
-        """Yield complete entries as batches, with an error in place of each malformed one."""
+    def _batches(self, data: bytes, low: int, high: int, checksum: int | None) -> Iterator[Part]:
+        """Yield complete entries as batches, with an error in place of each malformed entry."""
         first = self.first_index + low
-        found: EntryBatch | CorruptionError
+        result: EntryBatch | CorruptionError
         try:
-            found = EntryBatch.from_table(first, data, self.ends, low, high)
+            result = EntryBatch.from_table(first, data, self.ends, low, high)
         except RemoteProtocolError as error:
             if high - low > 1:
-                for at in range(low, high):
-                    chunk = data[self.start_of(at) - self.start_of(low) : self.ends[at] - self.start_of(low)]
-                    yield from self._batches(chunk, at, at + 1, slot)
+                for position in range(low, high):
+                    chunk = data[
+                        self.start_of(position) - self.start_of(low) : self.ends[position] - self.start_of(low)
+                    ]
+                    yield from self._batches(chunk, position, position + 1, checksum)
                 return
-            found = self.entry_error(first, f": {error}")
-        yield Part(found, slot)
+            result = self.entry_error(first, f": {error}")
+        yield Part(result, checksum)
 
     def all_unmatched(self) -> list[tuple[int, int]]:
         """Return `unmatched` for all entries in the file."""
         chunks = self._chunks(0, self.count, _READ_SIZE)
-        return [found for low, high, data in chunks for found in self.unmatched(data, low, high)]
+        return [mismatch for low, high, data in chunks for mismatch in self.unmatched(data, low, high)]
 
     def unmatched(self, data: bytes, low: int, high: int) -> list[tuple[int, int]]:
         """Find the entries that do not match their checksums.
@@ -413,39 +427,41 @@ class IndexFile:
         """
         if not self.has_checksums:
             return [(position, 0) for position in range(low, high)]
-        ends, slots = self.ends, self.checksums(low, high)
-        found: list[tuple[int, int]] = []
+        ends, checksums = self.ends, self.checksums(low, high)
+        mismatches: list[tuple[int, int]] = []
         view = memoryview(data)
         base = self.start_of(low)
         position = low
         while True:
-            rest = slots[position - low :] if position > low else slots
+            rest = checksums[position - low :] if position > low else checksums
             data_left = view[self.start_of(position) - base :]
             position += count_matching(self.first_index, data_left, ends, rest, position, high)
             if position == high:
-                return found
-            slot = slots[position - low]
+                return mismatches
+            checksum = checksums[position - low]
             entry = view[self.start_of(position) - base : ends[position] - base]
-            if slot >> 24 == 0 and is_partial_checksum(entry, self.first_index + position, ends[position], slot):
-                slot = 0
-            found.append((position, slot))
+            if checksum >> 24 == 0 and is_partial_checksum(
+                entry, self.first_index + position, ends[position], checksum
+            ):
+                checksum = 0
+            mismatches.append((position, checksum))
             position += 1
-            while not slot and position < high and not slots[position - low]:
-                found.append((position, 0))
+            while not checksum and position < high and not checksums[position - low]:
+                mismatches.append((position, 0))
                 position += 1
 
     def checksums(self, low: int, high: int) -> array[int]:
         """Read the stored checksums at the positions ``low`` to ``high`` (exclusive)."""
-        data = self._fs.pread(self.handle, _SLOT_SIZE * (high - low), self._slots_offset + _SLOT_SIZE * low)
+        data = self._fs.pread(self.handle, _FIELD_SIZE * (high - low), self._checksums_offset + _FIELD_SIZE * low)
         return table_of(data)
 
     def checksum_error(self, position: int) -> CorruptionError:
-        """Build the error for an entry that does not match its checksum."""
-        problem = f" does not match its checksum, stored at {self._slots_offset + _SLOT_SIZE * position}"
+        """Build the error for a checksum mismatch in the entry at ``position``."""
+        problem = f" does not match its checksum, stored at {self._checksums_offset + _FIELD_SIZE * position}"
         return self.entry_error(self.first_index + position, problem)
 
     def entry_error(self, index: int, problem: str) -> CorruptionError:
-        """Build an error about an entry. ``problem`` is appended to its location."""
+        """Build an error about entry ``index``. ``problem`` is appended to its location."""
         offset = self.file_offset(index)
         return corruption_error(self.path, f"entry {index} at offset {offset}{problem}", offset, index)
 
@@ -503,15 +519,15 @@ class IndexFile:
 
         Args:
             batch: At least one entry. All entries must fit in the file.
-            mark: The durability mark of the first entry; see ``checksum_segment``.
+            mark: The sync mark of the first entry; see ``checksum_segment``.
         """
         ends, count, data_size, handle = self.ends, self.count, self.data_size, self.handle
         table = table_bytes(batch, data_size)
         pwrite = self._fs.pwrite
         pwrite(handle, batch.data, self.data_offset + data_size)
-        if self._slots_offset:
-            pwrite(handle, checksum_bytes(batch, data_size, mark), self._slots_offset + _SLOT_SIZE * count)
-        pwrite(handle, table, TABLE_OFFSET + _SLOT_SIZE * count)
+        if self._checksums_offset:
+            pwrite(handle, checksum_bytes(batch, data_size, mark), self._checksums_offset + _FIELD_SIZE * count)
+        pwrite(handle, table, TABLE_OFFSET + _FIELD_SIZE * count)
         ends += table_of(table)
         self.count = count + len(batch)
         self.data_size = data_size + batch.size
@@ -520,12 +536,12 @@ class IndexFile:
         """Prepare an existing file for appending: clear everything after the last entry, and sync."""
         if self.leftover_count or self.unordered_end is not None:
             self._zero_table(self.count, self.capacity)
-        if self._slots_offset:
+        if self._checksums_offset:
             self._clear_tail()
         self._rewrite()
         self._fs.fdatasync(self.handle)
         self.leftover_count, self.unordered_end = 0, None
-        if self._slots_offset:
+        if self._checksums_offset:
             # Written after the sync, because the record asserts that the entries are durable.
             self._write_record(Record(FileState.OPEN, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
@@ -542,7 +558,7 @@ class IndexFile:
 
     def finish(self) -> None:
         """Durably mark the file as closed and release its preallocated space. All entries must be synced."""
-        if self._slots_offset and (self.may_be_torn or self.modified_by_zmq_raft):
+        if self._checksums_offset and (self.may_be_torn or self.modified_by_zmq_raft):
             self._clear_tail()
             self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
@@ -554,7 +570,7 @@ class IndexFile:
         """
         if count < self.count:
             # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
-            has_record = self._slots_offset > 0 and not self.modified_by_zmq_raft
+            has_record = self._checksums_offset > 0 and not self.modified_by_zmq_raft
             if has_record:
                 self._write_record(Record(FileState.TRUNCATING, count, self.ends[count - 1] if count else 0))
                 self._fs.fdatasync(self.handle)
@@ -572,22 +588,35 @@ class IndexFile:
                 self._fs.fdatasync(self.handle)
 
     def store_checksums(self, checksums: Mapping[int, bytes]) -> None:
-        """Durably store runs of checksums, keyed by the position of each run's first entry."""
+        """Durably store ``checksums``, which are runs keyed by the position of each run's first entry."""
         for position, data in checksums.items():
-            self._fs.pwrite(self.handle, data, self._slots_offset + _SLOT_SIZE * position)
+            self._fs.pwrite(self.handle, data, self._checksums_offset + _FIELD_SIZE * position)
         self._fs.fdatasync(self.handle)
 
     def restore(self, position: int, end: int, data: bytes | memoryview) -> None:
-        """Overwrite the entry at a position and its end offset, without syncing.
+        """Overwrite an entry and its end offset, without syncing.
 
         The file must not be in use otherwise, because attributes such as ``count`` are not updated.
+
+        Args:
+            position: The entry's position.
+            end: The entry's end offset, in bytes from the start of the data.
+            data: The encoded entry.
         """
         self._fs.pwrite(self.handle, data, self.data_offset + end - len(data))
-        self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _SLOT_SIZE * position)
+        self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _FIELD_SIZE * position)
 
     def store_end(self, position: int, end: int) -> None:
-        """Durably store an end offset and reload the table. Raise CorruptionError if it is still out of order."""
-        self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _SLOT_SIZE * position)
+        """Durably store an end offset and reload the table.
+
+        Args:
+            position: The entry's position.
+            end: The entry's end offset, in bytes from the start of the data.
+
+        Raises:
+            CorruptionError: The table is still out of order.
+        """
+        self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _FIELD_SIZE * position)
         self._fs.fdatasync(self.handle)
         self.unordered_end = self.table_error = None
         self._read_table()
@@ -595,14 +624,14 @@ class IndexFile:
             raise self.table_error
 
     def _write_record(self, record: Record) -> None:
-        self._fs.pwrite(self.handle, record.encode(), self._slots_offset - RECORD_SIZE)
+        self._fs.pwrite(self.handle, record.encode(), self._checksums_offset - RECORD_SIZE)
         self.record = record
 
     def _clear_tail(self) -> None:
         """Clear all bytes and checksums after the last entry."""
         if self.count < self.capacity:
-            slots = self.checksums(self.count, self.capacity)
-            if slots.count(0) != len(slots):
+            checksums = self.checksums(self.count, self.capacity)
+            if checksums.count(0) != len(checksums):
                 self._zero_checksums(self.count, self.capacity)
         self._trim()
 
@@ -614,10 +643,10 @@ class IndexFile:
         self.allocated = self.data_size
 
     def _zero_checksums(self, first: int, stop: int) -> None:
-        self._fs.pwrite(self.handle, bytes(_SLOT_SIZE * (stop - first)), self._slots_offset + _SLOT_SIZE * first)
+        self._fs.pwrite(self.handle, bytes(_FIELD_SIZE * (stop - first)), self._checksums_offset + _FIELD_SIZE * first)
 
     def _zero_table(self, first: int, stop: int) -> None:
-        self._fs.pwrite(self.handle, bytes(_SLOT_SIZE * (stop - first)), TABLE_OFFSET + _SLOT_SIZE * first)
+        self._fs.pwrite(self.handle, bytes(_FIELD_SIZE * (stop - first)), TABLE_OFFSET + _FIELD_SIZE * first)
 
     def sync(self) -> None:
         """Make all writes durable. Raise FileNotFoundError if the file was deleted."""

@@ -34,7 +34,7 @@ class TermRuns:
         return self._terms[-1] if self._terms else None
 
     def extend(self, runs: Iterable[tuple[int, int]]) -> None:
-        """Append ``(index, term)`` runs, merging a run that continues the last one."""
+        """Append ``(index, term)`` runs, merging a run that continues the last run."""
         for index, term in runs:
             if term != self.last_term:
                 self._indexes.append(index)
@@ -190,7 +190,7 @@ class IndexedLog(FailStop, LogBase):
         """Create the receiver for `begin_receive`, which has validated the arguments."""
 
     def _check_received(self, snapshot: SnapshotBase) -> None:
-        """Raise ValueError unless this is the most recently received snapshot and newer than the current one."""
+        """Raise ValueError unless this is the most recently received snapshot and newer than the current snapshot."""
         if self._receiver is None or snapshot is not self._receiver.received:
             raise ValueError(f"{snapshot!r} is not the snapshot that was received last")
         if snapshot.index <= self._snapshot.index:

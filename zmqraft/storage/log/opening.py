@@ -31,7 +31,7 @@ from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 
 #: The largest power of two that can be the capacity of a file.
 _CAPACITY_MAX: Final = 1 << INDEX_FILE_CAPACITY_MAX.bit_length() - 1
-#: A file without a complete header is not removed if more than this follows its table.
+#: Maximum bytes after the table for a file with an incomplete header to count as empty.
 _HEADER_REST_MAX: Final = 1 << 20
 #: The size of each record of `SnapshotContext.request_ids`: the id and the index.
 _PACKED_SIZE: Final = REQUEST_ID_SIZE + 8
@@ -79,7 +79,7 @@ def open_log(
     requests: RequestIndex,
     findings: Findings,
 ) -> LogContents:
-    """Open, verify and repair the index files. On return, the newest one is durable.
+    """Open, verify and repair the index files. On return, the newest file is durable.
 
     Args:
         directory: The log directory.
@@ -90,8 +90,8 @@ def open_log(
         findings: Receives repairs, and decides whether corruption is fatal.
 
     Returns:
-        The contents. They have no files if there is no log yet, or if the log does not match the snapshot. In that case
-        a crash interrupted a snapshot installation, and the log is archived now.
+        The log contents, without files if the log is new or does not match the snapshot. A mismatch means that a crash
+        interrupted a snapshot installation, so the old log is archived.
 
     Raises:
         CorruptionError: The log is corrupt.
@@ -129,7 +129,7 @@ def _open_files(
     directory: LogDirectory, files: list[tuple[int, str]], contents: LogContents, capacity: int, findings: Findings
 ) -> None:
     for position, (first_index, path) in enumerate(files):
-        with findings.checking(path):
+        with findings.file_context(path):
             try:
                 file = IndexFile.open(path, fs=directory.fs, tolerant=True)
             except IncompleteHeaderError as error:
@@ -160,7 +160,7 @@ def _open_files(
 def _is_empty(directory: LogDirectory, path: str, capacity: int) -> bool:
     """Return whether a file with an incomplete header has an empty table and no entries."""
     fs = directory.fs
-    with fs.opened(path) as handle:
+    with fs.open_scoped(path) as handle:
         table = fs.pread(handle, 4 * capacity, TABLE_OFFSET)
         rest = fs.pread(handle, _HEADER_REST_MAX + 1, TABLE_OFFSET + 4 * capacity)
     return not any(table) and len(rest) <= _HEADER_REST_MAX and not any(_after_segments(rest))
@@ -178,7 +178,7 @@ def _after_segments(rest: bytes) -> bytes:
 
 
 def _remove_empty_files(directory: LogDirectory, contents: LogContents, findings: Findings) -> None:
-    """Remove trailing empty files, except one that starts at the next index."""
+    """Remove trailing empty files, except a file that starts at the next index."""
     files = contents.files
     while len(files) > 1 and not files[-1].count and files[-1].first_index != files[-2].last_index + 1:
         file = files.pop()
@@ -203,12 +203,12 @@ def _scan(contents: LogContents, snapshot: SnapshotBase, findings: Findings) -> 
     """Verify and index every entry.
 
     Returns:
-        The indexes of corrupt entries below the snapshot. Those are skipped, because they are kept only for their
-        request ids.
+        The indexes of corrupt entries below the snapshot. These entries are skipped, because they are kept only for
+        their request ids.
     """
     corrupt: set[int] = set()
     for file in contents.files:
-        with findings.checking(file.path):
+        with findings.file_context(file.path):
             _scan_file(file, contents, snapshot, corrupt, findings)
             if file is not contents.files[-1]:
                 file.finish()
@@ -220,36 +220,36 @@ def _scan(contents: LogContents, snapshot: SnapshotBase, findings: Findings) -> 
 def _scan_file(
     file: IndexFile, contents: LogContents, snapshot: SnapshotBase, corrupt: set[int], findings: Findings
 ) -> None:
-    # Entries with no checksum, or with the stale checksum of an entry that zmq-raft overwrote: their indexes, and their
-    # new checksums by position.
+    # Indexes of entries with no checksum, or with the stale checksum of an entry that zmq-raft overwrote.
     unverified: list[range] = []
+    # New checksums for those entries, by position.
     checksums: dict[int, bytes] = {}
     # Position of the first entry with a stale checksum.
-    replaced: int | None = None
-    for found, slot in _corrected_parts(file, findings):
-        if isinstance(found, CorruptionError):
-            index = found.index or 0
+    first_stale: int | None = None
+    for result, checksum in _corrected_parts(file, findings):
+        if isinstance(result, CorruptionError):
+            index = result.index or 0
             if index > snapshot.index:
-                findings.on_corruption(found)
+                findings.on_corruption(result)
                 continue
-            findings.on_ignored(found)
+            findings.on_ignored(result)
             corrupt.add(index)
             if index == snapshot.index:
                 # Its term determines whether the log matches the snapshot, and so whether later entries are kept.
                 runs = [(index, _infer_term(file, index, contents.terms.last_term or 1, snapshot.term))]
                 contents.terms.extend(_check_terms(file, contents, runs))
             continue
-        position = found.first_index - file.first_index
-        if slot is not None:
-            unverified.append(range(found.first_index, found.last_index + 1))
+        position = result.first_index - file.first_index
+        if checksum is not None:
+            unverified.append(range(result.first_index, result.last_index + 1))
             if file.has_checksums:
-                checksums[position] = checksum_bytes(found, file.start_of(position), MARK_NONE)
-            if slot and replaced is None:
-                replaced = position
-        elif replaced is not None:
+                checksums[position] = checksum_bytes(result, file.start_of(position), MARK_NONE)
+            if checksum and first_stale is None:
+                first_stale = position
+        elif first_stale is not None:
             # zmq-raft overwrites a whole suffix. If a verified entry follows, the mismatch is corruption.
-            findings.on_corruption(file.checksum_error(replaced))
-        contents.add(found, _check_terms(file, contents, found.term_runs()))
+            findings.on_corruption(file.checksum_error(first_stale))
+        contents.add(result, _check_terms(file, contents, result.term_runs()))
     findings.on_checked(file, unverified)
     if checksums:
         # Backfill, so that these entries are verified from now on.
@@ -257,7 +257,7 @@ def _scan_file(
 
 
 def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
-    """Read all entries, correcting the first corrupt one if only its end offset is wrong.
+    """Read all entries, correcting the first corrupt entry if only its end offset is wrong.
 
     A wrong offset also corrupts the next entry. Other peers could not repair that if they have already compacted the
     entry before it.
@@ -267,9 +267,9 @@ def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
     """
     parts = file.parts(file.first_index, file.last_index)
     for part in parts:
-        if isinstance(part.found, CorruptionError):
-            index = part.found.index or 0
-            if correct_end(file, findings, [(index - file.first_index, part.slot or 0)]):
+        if isinstance(part.result, CorruptionError):
+            index = part.result.index or 0
+            if correct_end(file, findings, [(index - file.first_index, part.checksum or 0)]):
                 parts = file.parts(index, file.last_index)
             else:
                 yield part
@@ -288,22 +288,24 @@ def _check_terms(file: IndexFile, contents: LogContents, runs: list[tuple[int, i
     return runs
 
 
-def _infer_term(file: IndexFile, index: int, least: int, expected: int) -> int:
-    """Infer the term of a corrupt entry, which is at least ``least``.
+def _infer_term(file: IndexFile, index: int, term_min: int, expected: int) -> int:
+    """Infer the term of a corrupt entry, which is at least ``term_min``.
 
     Returns:
         ``expected`` if the entry matches its checksum with that term, and otherwise the stored term. If the stored term
         is impossible, the entry's offset is corrupt and ``expected`` is the best guess.
     """
-    term_at = REQUEST_ID_SIZE + 1
+    term_offset = REQUEST_ID_SIZE + 1
     position = index - file.first_index
     data = file.entry_bytes(position)
-    patched = data[:term_at] + expected.to_bytes(ENTRY_HEADER_SIZE - term_at, "little") + data[ENTRY_HEADER_SIZE:]
+    patched = (
+        data[:term_offset] + expected.to_bytes(ENTRY_HEADER_SIZE - term_offset, "little") + data[ENTRY_HEADER_SIZE:]
+    )
     if not file.unmatched(patched, position, position + 1):
         return expected
-    term = int.from_bytes(data[term_at:ENTRY_HEADER_SIZE], "little")
-    highest = max(least, expected)
-    return term if least <= term <= highest else highest
+    term = int.from_bytes(data[term_offset:ENTRY_HEADER_SIZE], "little")
+    term_max = max(term_min, expected)
+    return term if term_min <= term <= term_max else term_max
 
 
 def _add_requests(contents: LogContents, snapshot: SnapshotBase, last_index: int) -> None:

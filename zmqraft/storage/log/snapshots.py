@@ -1,4 +1,4 @@
-"""The snapshot files of an on-disk log: the current one and its pending replacements.
+"""The snapshot files of an on-disk log: the current snapshot and its pending replacements.
 
 They share one directory::
 
@@ -8,8 +8,8 @@ They share one directory::
     snap-DATE           replaced snapshots
     *.tmp               being written
 
-`LogSnapshots.activate` never moves to a lower index, so a snapshot written in the background cannot replace a newer one
-that was installed meanwhile.
+`LogSnapshots.activate` never moves to a lower index, so a snapshot written in the background cannot replace a newer
+snapshot that was installed meanwhile.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _RECEIVED_SYNC_SIZE: Final = 1 << 20
 
 
 class LogSnapshots:
-    """Manages the snapshot files. The current one on disk may already be newer than the one that the log uses.
+    """Manages the snapshot files. The current file may already be newer than the snapshot that the log uses.
 
     Args:
         fs: The file system to use.
@@ -50,15 +50,16 @@ class LogSnapshots:
         self._fs = fs
         self._path = str(PurePath(path))
         self.kept_max = kept_max
-        # The index of the current snapshot on disk, and a lock that is held while another one replaces it.
+        # The index of the current snapshot on disk.
         self._current_index = 0
+        # Held while the current snapshot is being replaced.
         self._activation_lock = threading.Lock()
 
     def open(self) -> SnapshotFile:
-        """Open the current snapshot, after discarding partially received ones.
+        """Open the current snapshot, after discarding partially received snapshots.
 
         Returns:
-            The snapshot. If there is none, an empty one is created, as zmq-raft expects.
+            The snapshot. If the file is missing, an empty snapshot is created, as zmq-raft expects.
         """
         fs, path = self._fs, self._path
         received = path + _RECEIVED_SUFFIX
@@ -87,7 +88,7 @@ class LogSnapshots:
         )
 
     def activate(self, snapshot: SnapshotBase) -> None:
-        """Durably rename a snapshot over the current one, unless the current one is newer."""
+        """Durably make a snapshot the current snapshot, unless it is outdated."""
         file = as_snapshot_file(snapshot)
         with self._activation_lock:
             if file.index > self._current_index:

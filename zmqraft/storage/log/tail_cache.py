@@ -12,7 +12,8 @@ from typing import Final
 
 from zmqraft.protocol import EntryBatch
 
-#: Enough for a few hundred AppendEntries messages. Followers that lag further are served from the files.
+#: Default cache size in bytes, enough for a few hundred AppendEntries messages. Followers that lag further are served
+#: from the files.
 TAIL_CACHE_SIZE_MAX: Final = 8 << 20
 #: Approximate memory overhead per batch and per entry, in bytes.
 _BATCH_OVERHEAD: Final = 400
@@ -64,8 +65,8 @@ class TailCache:
         parts = [part]
         size = part.size
         # Index instead of iterating, which would walk the deque from its start.
-        for later in range(position + 1, len(batches)):
-            batch = batches[later]
+        for next_position in range(position + 1, len(batches)):
+            batch = batches[next_position]
             if batch.first_index > last:
                 break
             candidate = batch.slice(batch.first_index, last)

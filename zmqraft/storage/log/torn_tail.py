@@ -4,8 +4,8 @@ A torn entry provably was never acknowledged, so it is removed. A corrupt entry 
 does not open. The reasoning assumes a single fault: one crash, or corruption in one location.
 
 An entry is acknowledged only after an fdatasync covers it. The writes between two syncs form a *sync group*, and a
-crash may lose any of its 512-byte sectors. Each file is synced before the next one receives an entry, so only the
-newest non-empty file can be torn. Within it, only the last group can be torn, plus the previous one if that was still
+crash may lose any of its 512-byte sectors. Each file is synced before the next file receives an entry, so only the
+newest non-empty file can be torn. Within it, only the last group can be torn, plus the previous group if it was still
 being synced.
 
 **Files with checksums that zmqraft had open for writing** (see ``checksum_segment``):
@@ -18,8 +18,8 @@ being synced.
   mismatch (`is_one_bit_off`), the entry is corrupt. It may have been acknowledged, so the peer fetches it from other
   peers before it rejoins.
 - *Proof of durability.* A verified entry that is marked as the first of a group proves that everything before it, or
-  before the previous group, was durable. So does the count in the record. A durable entry that fails its checksum is
-  always corrupt.
+  before the previous group, was durable. The entry count in the file's status record proves the same for the entries
+  that it counts. A durable entry that fails its checksum is always corrupt.
 - *No lost sector.* An entry that fails its checksum without a lost sector is corrupt.
 - *No checksum.* An entry with neither a checksum nor a lost sector is complete: the checksum's sector was lost, or
   zmq-raft appended the entry. It is kept and its checksum is backfilled. The same applies to a checksum that a killed
@@ -32,7 +32,7 @@ being synced.
 - *Partially zeroed offset.* A process may be killed while zeroing the first offset of a truncation. The record
   identifies that offset, and its entry is removed.
 - *Zero offset.* An offset of 0 is corrupt if later checksums prove that the entry existed. The record of a closed file
-  holds its last offset, so that one can be restored.
+  holds the last offset, which can therefore be restored.
 
 **Files without checksums, and files that zmq-raft wrote last.** Here the evidence is the file size, which a completed
 fdatasync makes durable:
@@ -45,7 +45,7 @@ fdatasync makes durable:
   indistinguishable from a corrupt offset, and the log does not open.
 - Trailing all-zero entries were never written: the file system persisted the new size but not the data. No real entry
   is all zeros, because terms start at 1.
-- A lost data block between intact ones is undetectable.
+- A lost data block between intact blocks is undetectable.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Findings:
         """Report a corrupt entry below the snapshot."""
         _log.warning("%s; ignored, because the entry is below the snapshot", error, extra={"index": error.index})
 
-    def checking(self, path: str) -> contextlib.AbstractContextManager[None]:
+    def file_context(self, path: str) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that attributes errors to the file at ``path``."""
         return contextlib.nullcontext()
 
@@ -117,13 +117,13 @@ def check_table(file: IndexFile, findings: Findings) -> None:
     if file.count >= file.capacity:
         return
     table = file.read_table()
-    following = file.count + 1
+    next_position = file.count + 1
     if record.state is FileState.CLOSED:
-        # A truncation never zeroes one offset while leaving the later ones.
-        corrupt = file.count < record.entry_count - 1 and 0 not in table[following : record.entry_count]
+        # A truncation never zeroes one offset while leaving later offsets intact.
+        corrupt = file.count < record.entry_count - 1 and 0 not in table[next_position : record.entry_count]
         corrupt = corrupt and table[record.entry_count - 1] == record.end
     else:
-        corrupt = file.count < record.entry_count or _proves_entry_before(file, table, following)
+        corrupt = file.count < record.entry_count or _is_next_entry_durable(file, table, next_position)
     if corrupt and not correct_end(file, findings):
         index, offset = file.last_index + 1, TABLE_OFFSET + 4 * file.count
         message = f"the offset of entry {index}, stored at {offset}, is 0, but the entry was durable"
@@ -136,12 +136,12 @@ def _restore_last_end(file: IndexFile, position: int, end: int, findings: Findin
     If zmq-raft had removed that entry, it reappears. This is safe: the log is as it was before the truncation.
     """
     table = file.read_table()
-    stored, before = table[position], table[position - 1] if position else 0
-    if stored == end or file.count < position or not before < end:
+    stored, start = table[position], table[position - 1] if position else 0
+    if stored == end or file.count < position or not start < end:
         return
-    (slot,) = file.checksums(position, position + 1)
-    data = file.read_bytes(before, end)
-    if find_end(file.first_index + position, data, before, end, end + 1, 1, slot) is not None:
+    (checksum,) = file.checksums(position, position + 1)
+    data = file.read_bytes(start, end)
+    if find_end(file.first_index + position, data, start, end, end + 1, 1, checksum) is not None:
         _store_end(file, position, stored, end, findings)
 
 
@@ -152,26 +152,28 @@ def _store_end(file: IndexFile, position: int, stored: int, end: int, findings: 
     file.store_end(position, end)
 
 
-def _proves_entry_before(file: IndexFile, table: array[int], following: int) -> bool:
+def _is_next_entry_durable(file: IndexFile, table: array[int], next_position: int) -> bool:
     """Return whether the first entry without an offset exists, and later entries prove that it was durable."""
-    if following >= file.capacity or not table[following] > file.data_size:
+    if next_position >= file.capacity or not table[next_position] > file.data_size:
         return False
-    position = following - 1
-    stop = next((at for at in range(following, file.capacity) if not table[at]), file.capacity)
-    slots = file.checksums(position, stop)
-    data = memoryview(file.read_bytes(file.data_size, max(table[following:stop])))
+    position = next_position - 1
+    stop = next((candidate for candidate in range(next_position, file.capacity) if not table[candidate]), file.capacity)
+    checksums = file.checksums(position, stop)
+    data = memoryview(file.read_bytes(file.data_size, max(table[next_position:stop])))
     index = file.first_index + position
-    end = find_end(index, data, file.data_size, file.data_size + 1, table[following], 1, slots[0])
+    end = find_end(index, data, file.data_size, file.data_size + 1, table[next_position], 1, checksums[0])
     if end is None:
         return False
     table[position] = end
     in_flight = False
-    for at in range(following, stop):
-        mark = mark_of(slots[at - position])
-        if mark == MARK_NONE or not table[at - 1] < table[at]:
+    for candidate in range(next_position, stop):
+        mark = mark_of(checksums[candidate - position])
+        if mark == MARK_NONE or not table[candidate - 1] < table[candidate]:
             continue
-        slot = slots[at - position : at - position + 1]
-        if count_matching(file.first_index, data[table[at - 1] - file.data_size :], table, slot, at, at + 1):
+        checksum = checksums[candidate - position : candidate - position + 1]
+        if count_matching(
+            file.first_index, data[table[candidate - 1] - file.data_size :], table, checksum, candidate, candidate + 1
+        ):
             if mark == MARK_DURABLE or in_flight:
                 return True
             in_flight = True
@@ -197,7 +199,7 @@ def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findin
             findings.on_corruption(other.unordered_error(other.count, other.unordered_end, other.data_size))
     if file is None:
         return
-    with findings.checking(file.path):
+    with findings.file_context(file.path):
         unmatched = None
         if file.may_be_torn:
             # Not in a closed file: zmq-raft may have removed its last entries since.
@@ -218,8 +220,8 @@ def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findin
 def correct_end(file: IndexFile, findings: Findings, unmatched: list[tuple[int, int]] | None = None) -> bool:
     """Correct an offset if the entry's checksum reveals its true end.
 
-    Only the first mismatching entry, or else the one after the last, can have such an offset. ``unmatched`` is the
-    result of `IndexFile.all_unmatched`, if available.
+    The only candidate is the first mismatching entry or, if all entries match, the first position without an offset.
+    ``unmatched`` is the result of `IndexFile.all_unmatched`, if available.
 
     Returns:
         Whether an offset was corrected.
@@ -239,26 +241,26 @@ def correct_end(file: IndexFile, findings: Findings, unmatched: list[tuple[int, 
 
 
 def _find_true_end(file: IndexFile, position: int, stored: int) -> int | None:
-    """Search the ends that differ from ``stored`` by one bit flip or by unwritten high bytes.
+    """Search the end offsets that differ from ``stored`` by one bit flip or by unwritten high bytes.
 
     Returns:
         The end at which the entry matches its checksum, or None.
     """
     start = file.start_of(position)
-    (slot,) = file.checksums(position, position + 1)
-    if not slot:
+    (checksum,) = file.checksums(position, position + 1)
+    if not checksum:
         return None
     data = file.read_bytes(start, file.file_size() - file.data_offset)
     stop = start + len(data)
     index = file.first_index + position
     for end in sorted(stored ^ 1 << bit for bit in range(32)):
-        if start < end <= stop and find_end(index, data, start, end, end + 1, 1, slot) is not None:
+        if start < end <= stop and find_end(index, data, start, end, end + 1, 1, checksum) is not None:
             return end
     step = 256
     first = max(stored + step, start + step - (start - stored) % step)
     if not stored or first > stop:
         return None
-    return find_end(index, data, start, first, stop + 1, step, slot)
+    return find_end(index, data, start, first, stop + 1, step, checksum)
 
 
 def count_untorn(file: IndexFile, snapshot_index: int = 0, unmatched: list[tuple[int, int]] | None = None) -> int:
@@ -289,28 +291,28 @@ def count_untorn(file: IndexFile, snapshot_index: int = 0, unmatched: list[tuple
 
 
 def _count_before_torn(file: IndexFile, snapshot_index: int, unmatched: list[tuple[int, int]]) -> int:
-    """Return how many entries precede the first torn one."""
+    """Return how many entries precede the first torn entry."""
     record = file.record
     durable = record.entry_count if record is not None and record.state is FileState.OPEN else 0
-    slots = file.checksums(0, file.count)
-    bad = {position for position, _ in unmatched}
+    checksums = file.checksums(0, file.count)
+    mismatched = {position for position, _ in unmatched}
     in_flight = False
     for position in range(file.count - 1, durable - 1, -1):
-        mark = MARK_NONE if position in bad else mark_of(slots[position])
+        mark = MARK_NONE if position in mismatched else mark_of(checksums[position])
         if mark == MARK_DURABLE or (mark == MARK_SYNCING and in_flight):
             durable = position
             break
         in_flight = in_flight or mark == MARK_SYNCING
-    for position, slot in unmatched:
+    for position, checksum in unmatched:
         if position < durable:
             continue
         if _was_being_zeroed(file, position, file.ends[position]):
             return position
         data, end = file.entry_bytes(position), file.ends[position]
-        is_flipped = slot != 0 and is_one_bit_off(data, file.first_index + position, end, slot)
+        is_flipped = checksum != 0 and is_one_bit_off(data, file.first_index + position, end, checksum)
         if not is_flipped and _has_lost_sector(file, position):
             return position
-        if slot and file.first_index + position > snapshot_index:
+        if checksum and file.first_index + position > snapshot_index:
             raise file.checksum_error(position)
     return file.count
 

@@ -78,12 +78,12 @@ def _kind_of_directory(fs: FileSystem, path: str) -> Kind:
         return Kind.LOG
     raise StorageError(
         f"{path}: not the data directory of a peer: it has none of {', '.join((*_STATES, _SNAPSHOT))} and {_LOG}/; "
-        "pass the directory of one peer (with data.appendIdToPath, its name is the id of the peer)"
+        "pass one peer's directory (named after the peer id with data.appendIdToPath)"
     )
 
 
 def _kind_of_file(fs: FileSystem, path: str) -> Kind:
-    with fs.opened(path) as handle:
+    with fs.open_scoped(path) as handle:
         start = fs.pread(handle, 4, 0)
     name = PurePath(path).name
     if start == b"RLOG":
@@ -184,7 +184,7 @@ def _inspect_snapshot(fs: FileSystem, path: str) -> FileInfo:
 
 def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
     """Return a file's size and, if its header is readable, the locations of its segments."""
-    with fs.opened(path) as handle, contextlib.suppress(CorruptionError):
+    with fs.open_scoped(path) as handle, contextlib.suppress(CorruptionError):
         values: dict[str, Any] = {"fileSize": fs.size(handle)}
         first = fs.pread(handle, 4, 0)
         if first in _TOKENS:
@@ -199,14 +199,14 @@ def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
 def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
     values: dict[str, Any] = {}
     records = unverified = 0
-    torn_at: int | None = None
+    torn_offset: int | None = None
     error: CorruptionError | None = None
     size, content = read_state_file(fs, path)
     for item in content:
         if isinstance(item, CorruptionError):
             error = error or item
         elif isinstance(item, TornRecord):
-            torn_at = item.offset
+            torn_offset = item.offset
         else:
             records += 1
             unverified += not item.has_checksum
@@ -216,5 +216,5 @@ def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
     request_id = values.get("peersUpdateRequest")
     if isinstance(request_id, bytes):
         values["peersUpdateRequest"] = request_id_to_base64(request_id)
-    counts = {"records": records, "checksums": not unverified, "tornAt": torn_at, "fileSize": size}
+    counts = {"records": records, "checksums": not unverified, "tornAt": torn_offset, "fileSize": size}
     return FileInfo({**values, **counts}, error)

@@ -1,7 +1,7 @@
 """Repair corrupt entries of an index file using committed entries from other peers.
 
 A committed entry is written back only if it matches the stored checksum, or if the checksum itself is corrupt.
-Otherwise the cluster committed a different entry at that index. Then neither the corrupt entry nor any later one was
+Otherwise the cluster committed a different entry at that index. Then neither the corrupt entry nor any later entry was
 committed, so the log is truncated there. After a crash during a repair, the remaining corruption is detected again.
 
 File headers and entries without checksums (written by zmq-raft) cannot be repaired.
@@ -61,11 +61,11 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
 
 
 def _is_corrupt(file: IndexFile, index: int) -> bool:
-    """Return whether an entry fails its checksum, including one just past a table cut short by a corrupt offset."""
+    """Return whether an entry fails its checksum, also if a corrupt offset ends the table just before it."""
     position = index - file.first_index
     if position >= file.count:
         return position == file.count < file.capacity and file.checksums(position, position + 1)[0] != 0
-    return any(slot for _, slot in file.unmatched(file.entry_bytes(position), position, position + 1))
+    return any(checksum for _, checksum in file.unmatched(file.entry_bytes(position), position, position + 1))
 
 
 def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> int | None:
@@ -83,7 +83,7 @@ def repair_entries(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_S
     """Durably write committed entries back into an index file. All earlier entries must be intact.
 
     Returns:
-        False if the file held different entries. The log is then truncated before the first of them.
+        False if the file held different entries. The log is then truncated before the first mismatch.
 
     Raises:
         CorruptionError: An entry does not belong in this file.
@@ -124,8 +124,8 @@ def _repair_entry(file: IndexFile, table: array[int], entry: EntryBatch) -> bool
     position = entry.first_index - file.first_index
     start = table[position - 1] if position else 0
     end = start + entry.size
-    (slot,) = file.checksums(position, position + 1)
-    if find_end(entry.first_index, entry.data, start, end, end + 1, 1, slot) == end:
+    (checksum,) = file.checksums(position, position + 1)
+    if find_end(entry.first_index, entry.data, start, end, end + 1, 1, checksum) == end:
         file.restore(position, end, entry.data)
         table[position] = end
         return True

@@ -70,12 +70,12 @@ class FileReport:
 
     @property
     def severity(self) -> Severity | None:
-        """The severity of the worst finding, or None if there is none."""
+        """The severity of the worst finding, or None without findings."""
         ranks = list(Severity)
         return max((finding.severity for finding in self.findings), key=ranks.index, default=None)
 
     def add(self, finding: Finding) -> None:
-        """Add a finding unless one with the same severity and location exists."""
+        """Add a finding unless it duplicates the severity and location of an earlier finding."""
         known = {(other.severity, other.offset, other.index) for other in self.findings}
         if (finding.severity, finding.offset, finding.index) not in known:
             self.findings.append(finding)
@@ -85,7 +85,7 @@ class FileReport:
         self.add(Finding(Severity.BAD, corruption_detail(error), error.offset, error.index))
 
     @contextlib.contextmanager
-    def catching(self) -> Iterator[None]:
+    def record_errors(self) -> Iterator[None]:
         """Record storage errors raised in the ``with`` block as BAD findings."""
         try:
             yield
@@ -111,15 +111,15 @@ def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[Fil
     for _ in range(_ATTEMPTS - 1):
         if not any(report.severity in (Severity.BAD, Severity.TORN) for report in reports):
             break
-        before = _findings(reports)
+        previous = _findings(reports)
         reports = _verify_once(fs, path)
-        if _findings(reports) == before:
+        if _findings(reports) == previous:
             break
         for report in reports:
             report.findings = [
                 finding
                 for finding in report.findings
-                if finding.severity is Severity.UNKNOWN or (report.path, finding) in before
+                if finding.severity is Severity.UNKNOWN or (report.path, finding) in previous
             ]
     return reports
 
@@ -160,7 +160,7 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
 def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFile | None]:
     report = FileReport(Kind.SNAPSHOT, path)
     snapshot: SnapshotFile | None = None
-    with report.catching():
+    with report.record_errors():
         snapshot = SnapshotFile.open(path, fs=fs)
         report.values = {"index": snapshot.index, "term": snapshot.term, "dataSize": snapshot.size}
         if not snapshot.has_checksum:
@@ -171,16 +171,16 @@ def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFil
 
 def _verify_state(fs: FileSystem, path: str) -> FileReport:
     report = FileReport(Kind.STATE, path)
-    with report.catching():
+    with report.record_errors():
         size, content = read_state_file(fs, path)
-        for found in content:
-            if isinstance(found, CorruptionError):
-                report.add_error(found)
-            elif isinstance(found, TornRecord):
-                text = f"{size - found.offset} bytes at the end are a record that was not written completely"
-                text += f" ({found.reason}); the next start ignores them"
-                report.add(Finding(Severity.TORN, text, found.offset))
-        records = [found for found in content if isinstance(found, StateRecord)]
+        for item in content:
+            if isinstance(item, CorruptionError):
+                report.add_error(item)
+            elif isinstance(item, TornRecord):
+                text = f"{size - item.offset} bytes at the end are a record that was not written completely"
+                text += f" ({item.reason}); the next start ignores them"
+                report.add(Finding(Severity.TORN, text, item.offset))
+        records = [item for item in content if isinstance(item, StateRecord)]
         unverified = [record.offset for record in records if not record.has_checksum]
         report.values = {"records": len(records), "fileSize": size}
         if unverified:
@@ -213,8 +213,8 @@ class _Collector(Findings):
         self.reports[path].add_error(error)
 
     @contextlib.contextmanager
-    def checking(self, path: str) -> Iterator[None]:
-        with self.reports[path].catching():
+    def file_context(self, path: str) -> Iterator[None]:
+        with self.reports[path].record_errors():
             try:
                 yield
             except (CorruptionError, OSError):
@@ -226,28 +226,28 @@ class _Collector(Findings):
         report.values = {"firstIndex": file.first_index, "lastIndex": file.last_index, "dataSize": file.data_size}
         if unverified:
             first, count = unverified[0].start, sum(map(len, unverified))
-            text = f"no checksum for {count} of {file.count} entries, the first of them {first}"
+            text = f"no checksum for {count} of {file.count} entries, starting at entry {first}"
             report.add(Finding(Severity.UNKNOWN, text, file.file_offset(first), first))
 
 
 def _verify_log(
     fs: FileSystem, path: str, files: list[tuple[int, str]], snapshot: SnapshotBase | None
 ) -> dict[str, FileReport]:
-    """Verify these files of a log. Without a snapshot, the log may start at any index."""
-    found = _Collector(file for _, file in files)
+    """Verify the given index files. Without a snapshot, the log may start at any index."""
+    collector = _Collector(file for _, file in files)
     directory, snapshot = LogDirectory(OverlayFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
     try:
-        open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), found).close()
+        open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), collector).close()
     except CorruptionError as error:
-        found.on_corruption(error)
+        collector.on_corruption(error)
     except OSError:
         # Archiving a log creates a marker file, which the overlay rejects.
         pass
-    return found.reports
+    return collector.reports
 
 
 def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
-    """Verify one file. It can be torn only if no later file has entries, so the log's last two are opened too."""
+    """Verify one file. It can be torn only if no later file has entries, so the last two log files are opened too."""
     parents = PurePath(path).parents
     files: list[tuple[int, str]] = []
     if len(parents) >= 4:
@@ -260,10 +260,10 @@ def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
         # The file is not part of a log directory.
         report = FileReport(Kind.INDEX, path)
         with (
-            report.catching(),
-            contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as opened,
+            report.record_errors(),
+            contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as index_file,
         ):
-            selected = [(opened.first_index, path)]
+            selected = [(index_file.first_index, path)]
         if not selected:
             return report
     return _verify_log(fs, path, selected, None)[path]

@@ -4,10 +4,12 @@ On disk, between CRCS and DATA (docs/protocol.md, "Context segments"; integers a
 
     CONF  MessagePack map: index (of the CONFIG entry, 0 for none), peers (as in CONFIG entries), ours (true if no
           member ran zmq-raft)
-    REQS  version 1 (4 bytes); the expiry watermark of request ids in seconds since the epoch (8 bytes); then, in log
+    REQS  version 1 (4 bytes); the expiry watermark (latest expired id timestamp) in seconds since the epoch (8 bytes);
+    then, in log
           order up to the snapshot's index, each retained id (12 bytes) and its log index (8 bytes)
 
-CONF is omitted if the configuration is unknown, and REQS if there are no ids. zmq-raft snapshots have neither.
+CONF is omitted if the configuration is unknown, and REQS is omitted if it would be empty. zmq-raft snapshots have
+neither.
 
 An undecodable segment is corruption: without the configuration or the request ids, a peer could lose a write or apply
 it twice.
@@ -44,9 +46,9 @@ def check_receivable(current: SnapshotBase, index: int, term: int, size: int, co
     if not current.index < index <= INTEGER_MAX:
         raise ValueError(f"the snapshot (index {index}) is not newer than that of the log (index {current.index})")
     if not current.term <= term <= INTEGER_MAX:
-        raise ValueError(f"the snapshot has term {term}, but the older one has term {current.term}")
+        raise ValueError(f"the snapshot has term {term}, but the current snapshot has term {current.term}")
     if not 0 <= size <= INTEGER_MAX:
-        raise ValueError(f"the size of a snapshot must be 0 to {INTEGER_MAX}, not {size}")
+        raise ValueError(f"the snapshot size must be 0 to {INTEGER_MAX}, not {size}")
     if context.peers is not None:
         check_peers(context.peers)
     if not 0 <= context.peers_index <= index:
@@ -85,7 +87,7 @@ def parse_context(data: bytes) -> SnapshotContext:
         segments.setdefault(token, Segment(offset, length))
         offset += length + -length % 4
     try:
-        return decode_context("the context", segments, lambda size, at: data[at : at + size])
+        return decode_context("the context", segments, lambda size, start: data[start : start + size])
     except CorruptionError as error:
         raise RemoteProtocolError(str(error).removesuffix(f"; {REMEDY}")) from None
 

@@ -13,8 +13,8 @@ On disk (docs/protocol.md, "Snapshot files"; integers are little-endian)::
 Opening a snapshot reads all of it and verifies the checksum, if any. Per-block CRCs stay in memory, so later reads
 detect changes to the file.
 
-A snapshot is written under a temporary name and replaces the old one only once it is complete and durable. Readers of
-the old one are unaffected.
+A snapshot is written under a temporary name and replaces the old snapshot only once it is complete and durable. Readers
+of the old snapshot are unaffected.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _CRC: Final = struct.Struct("<I")
 #: Granularity of read verification, in bytes.
 _BLOCK_SIZE: Final = 65536
 #: Blocks per read while opening a snapshot.
-_BLOCKS_READ: Final = 16
+_BLOCKS_PER_READ: Final = 16
 #: Default number of bytes written between syncs.
 _SYNC_SIZE: Final = 1 << 18
 
@@ -194,9 +194,9 @@ class SnapshotFile(SnapshotBase):
         """Read all data, record the CRC32C of each block, and return the CRC32C of the whole."""
         data_crc = offset = 0
         while offset < self.size:
-            data = memoryview(self._read(offset, min(_BLOCKS_READ * _BLOCK_SIZE, self.size - offset)))
+            data = memoryview(self._read(offset, min(_BLOCKS_PER_READ * _BLOCK_SIZE, self.size - offset)))
             data_crc = crc32c(data, data_crc)
-            self._blocks.extend(crc32c(data[at : at + _BLOCK_SIZE]) for at in range(0, len(data), _BLOCK_SIZE))
+            self._blocks.extend(crc32c(data[start : start + _BLOCK_SIZE]) for start in range(0, len(data), _BLOCK_SIZE))
             offset += len(data)
         return data_crc
 
@@ -207,9 +207,9 @@ class SnapshotFile(SnapshotBase):
         self.has_checksum = version == _VERSION
         _CHECKSUM.pack_into(header, offset, version, 0)
         if version == _VERSION and stored != _checksum(bytes(header), data_crc):
-            at = offset + _CRC.size
-            problem = f"the snapshot of index {self.index} does not match its checksum, stored at {at}"
-            raise corruption_error(self.path, problem, at)
+            checksum_offset = offset + _CRC.size
+            problem = f"the snapshot of index {self.index} does not match its checksum, stored at {checksum_offset}"
+            raise corruption_error(self.path, problem, checksum_offset)
 
     @classmethod
     def create(
@@ -247,7 +247,7 @@ class SnapshotFile(SnapshotBase):
 
     @property
     def requests_unknown_until(self) -> int:
-        """The time up to which request ids may be missing, in seconds since the epoch; 0 for zmqraft snapshots.
+        """The latest timestamp of any missing request id, in seconds since the epoch; 0 for zmqraft snapshots.
 
         A zmq-raft snapshot omits the request ids of its entries, but none of them is newer than the file.
         """
@@ -279,11 +279,11 @@ class SnapshotFile(SnapshotBase):
             data = self._read(start, min(stop * _BLOCK_SIZE, self.size) - start)
         view = memoryview(data)
         for block in range(first, stop):
-            at = block * _BLOCK_SIZE - start
-            if crc32c(view[at : at + _BLOCK_SIZE]) != self._blocks[block]:
-                at += self.data_offset + start
-                problem = f"the data from offset {at} on, of the snapshot of index {self.index}, has changed"
-                raise corruption_error(self.path, f"{problem} since it was opened", at)
+            block_offset = block * _BLOCK_SIZE - start
+            if crc32c(view[block_offset : block_offset + _BLOCK_SIZE]) != self._blocks[block]:
+                block_offset += self.data_offset + start
+                problem = f"the data from offset {block_offset} on, of the snapshot of index {self.index}, has changed"
+                raise corruption_error(self.path, f"{problem} since it was opened", block_offset)
         return data if length == len(data) else data[offset - start : offset - start + length]
 
     def _read(self, offset: int, size: int) -> bytes:
@@ -310,7 +310,8 @@ class SnapshotFile(SnapshotBase):
 class SnapshotWriter(FailStop):
     """Streams a snapshot to a temporary file, which `finish` renames into place.
 
-    Leaving the ``with`` block without calling `finish` removes the temporary file. One left by a crash is overwritten.
+    Leaving the ``with`` block without calling `finish` removes the temporary file. A file left by a crash is
+    overwritten.
 
     Args:
         path: The final path of the snapshot.
@@ -401,11 +402,11 @@ class SnapshotWriter(FailStop):
     def _update_checksums(self, piece: memoryview) -> None:
         """Update the checksums with the piece just written."""
         self._data_crc = crc32c(piece, self._data_crc)
-        at = self.size - len(piece)
+        offset = self.size - len(piece)
         start = 0
         while start < len(piece):
-            stop = min(start + _BLOCK_SIZE - (at + start) % _BLOCK_SIZE, len(piece))
-            if (at + start) % _BLOCK_SIZE:
+            stop = min(start + _BLOCK_SIZE - (offset + start) % _BLOCK_SIZE, len(piece))
+            if (offset + start) % _BLOCK_SIZE:
                 self._blocks[-1] = crc32c(piece[start:stop], self._blocks[-1])
             else:
                 self._blocks.append(crc32c(piece[start:stop]))

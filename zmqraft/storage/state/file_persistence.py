@@ -26,7 +26,7 @@ from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, TornRecord
 
 _log = logging.getLogger(__name__)
 
-#: A file that would exceed this many bytes is rotated. The new file starts with all current values.
+#: Size in bytes at which a state file is rotated. The new file starts with all current values.
 STATE_FILE_SIZE_MAX: Final = 512 * 1024
 
 
@@ -53,9 +53,9 @@ class FilePersistence(FailStop):
         path: The state file.
         fields: The schema, by key. Other keys in the file are ignored.
         identity: Strings that identify the file's owner, by key. They are written with the first record.
-        size_max: The file is rotated before it would exceed this many bytes.
+        size_max: The size limit in bytes, at which the file is rotated.
         always_durable: Whether each record is synced before the next is written, so that a crash can tear only the last
-            one.
+            record.
         fs: The file system to use.
 
     Attributes:
@@ -188,7 +188,7 @@ class FilePersistence(FailStop):
         self._values.update(changed)
 
     def rotate(self) -> None:
-        """Start a new file with only the current values, keeping the old one under a timestamped name.
+        """Start a new file with only the current values, keeping the old file under a timestamped name.
 
         This happens automatically when the file reaches its size limit.
 
@@ -217,7 +217,7 @@ class FilePersistence(FailStop):
         self._identity_stored = True
 
     def _start_file(self, values: dict[str, Any]) -> None:
-        """Durably replace the file with one that holds all values in a single record."""
+        """Durably replace the file with a new file that holds all values in a single record."""
         record: dict[str, Any] = dict(self._identity)
         for key, value in values.items():
             if value is not None or self._fields[key].nullable:

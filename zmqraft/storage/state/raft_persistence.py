@@ -90,7 +90,7 @@ _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_inte
 
 def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | TornRecord | CorruptionError]]:
     """Return a state file's size and the output of `read_records`. The file name selects the schema."""
-    with fs.opened(path) as handle:
+    with fs.open_scoped(path) as handle:
         size, content = fs.size(handle), fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
     if PurePath(path).name.startswith("state."):
         return size, list(read_records(path, content, _STATE_FIELDS, always_durable=False))
@@ -120,7 +120,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
             path: The state file, usually ``raft.pers``.
             peer_id: The id of the peer that owns the file.
             cluster: The cluster's secret. Only its hash is stored.
-            size_max: The file is rotated before it would exceed this many bytes.
+            size_max: The size limit in bytes, at which the file is rotated.
             fs: The file system to use.
 
         Returns:
@@ -193,7 +193,7 @@ class StatePersistence(FilePersistence):
 
         Args:
             path: The state file, usually ``state.pers``.
-            size_max: The file is rotated before it would exceed this many bytes.
+            size_max: The size limit in bytes, at which the file is rotated.
             fs: The file system to use.
 
         Returns:

@@ -10,11 +10,11 @@ After the last good record, a crash can leave:
 - a partial record followed by zeros;
 - a record with a lost 512-byte sector, which reads as zeros from the start of the record or of the sector.
 
-None of these was acknowledged. If each record is synced before the next is written, only the last one can be torn. Any
-other invalid record or checksum mismatch is corruption. So is a record whose trailer is present at the wrong position:
-one of its bytes is corrupt, and it may contain a vote.
+None of these was acknowledged. If each record is synced before the next is written, only the last record can be torn.
+Any other invalid record or checksum mismatch is corruption. So is a record whose trailer is present at the wrong
+position: one of its bytes is corrupt, and it may contain a vote.
 
-`read_records` yields errors instead of raising them, because a peer stops at the first one while tools continue.
+`read_records` yields errors instead of raising them, because a peer stops at the first error while tools continue.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from zmqraft.storage.checksums import crc32c
 from zmqraft.storage.fs.failure import has_lost_sector
 from zmqraft.storage.fs.token_file import corruption_error
 
-#: A larger file is not a state file.
+#: Maximum size of a valid state file, in bytes.
 STATE_READ_SIZE_MAX: Final = 64 * 1024 * 1024
-#: A float64 ends with at most 6 zero bytes, and no value with more. A longer run indicates a torn record.
+#: Trailing zeros that indicate a torn record. No valid value ends with more than 6 zero bytes (a float64).
 _ZEROS_TORN: Final = bytes(8)
 #: A zmqraft record ends with this key and the uint32 type byte, followed by the 4-byte checksum.
 _CHECKSUM_KEY: Final = "crc32c"
@@ -45,7 +45,7 @@ class Field(NamedTuple):
     """The schema of one value in a state file.
 
     Attributes:
-        default: The value before one is stored.
+        default: The initial value.
         decode: Converts a stored value to its in-memory form. Raises ValueError if it is invalid.
         encode: The inverse of ``decode``.
         nullable: Whether None is stored as nil. Otherwise None means "unset" and is never stored.
@@ -199,7 +199,7 @@ class _Reader:
         return corruption_error(self._path, f"the record at offset {offset} {problem}", offset)
 
     def _is_torn(self, tail: bytes, offset: int) -> bool:
-        """Return whether zeros show that the record at ``offset`` is incomplete and the last one in the file."""
+        """Return whether zeros show that the record at ``offset`` is incomplete and ends the file."""
         if not any(tail) or tail.endswith(_ZEROS_TORN):
             return True
         return has_lost_sector(tail, offset) and not (self._always_durable and tail.count(_TRAILER) > 1)

@@ -550,7 +550,7 @@ class Faults:
             self._retry(fault)
             return
         path, start, stop = location
-        offsets = random.choice([range(start, stop), *victim.log.slot_ranges(index)])
+        offsets = random.choice([range(start, stop), *victim.log.metadata_ranges(index)])
         cluster.kill(victim.id)
         victim.disk.flip(path, random.choice(offsets), random.randrange(8))
         self._corrupted[victim.id] = index

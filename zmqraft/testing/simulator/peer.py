@@ -26,7 +26,7 @@ from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.runtime.applier import Applier, ViewHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_state
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
@@ -96,10 +96,10 @@ class SimulatedLog(FileLog):
             return None
         return file.path, file.file_offset(index), file.file_offset(index + 1)
 
-    def slot_ranges(self, index: int) -> tuple[range, range]:
+    def metadata_ranges(self, index: int) -> tuple[range, range]:
         """Return the byte ranges of an entry's offset and checksum slots."""
         file = self._files[self._position_of(index)]
-        return file.slot_ranges(index)
+        return file.metadata_ranges(index)
 
     def entry_is_durable(self, disk: SimulatedDisk, index: int) -> bool:
         """Return whether an entry after the snapshot has durable data and offset. Its checksum is ignored."""
@@ -107,7 +107,7 @@ class SimulatedLog(FileLog):
         if location is None:
             return False
         path, start, stop = location
-        offset, _ = self.slot_ranges(index)
+        offset, _ = self.metadata_ranges(index)
         return disk.is_durable(path, start, stop) and disk.is_durable(path, offset.start, offset.stop)
 
 
@@ -522,7 +522,7 @@ class SimulatedPeer:
     def on_changes(self, changes: Changes) -> None:
         raft, urls = self.running.raft, self.running.link_urls
         if changes.leader or changes.configuration or changes.links:
-            self.local_updates.cluster_changed(raft.known_leader_id, self.running.known_urls)
+            self.local_updates.on_cluster_change(raft.known_leader_id, self.running.known_urls)
         if changes.leader:
             self._link.emit("leader", raft.known_leader_id, raft.reason)
         if changes.configuration:
@@ -547,9 +547,9 @@ class SimulatedPeer:
 
     # --- `CompactionHost` implementation ------------------------------------------------------------------------------
 
-    def take_view(self, on_view: ViewHandler) -> None:
+    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
         """Capture the state for a snapshot immediately: batches are applied inline, so none is in progress."""
-        self._applier.take_view(on_view)
+        self._applier.capture_snapshot(on_captured)
 
     def in_background(
         self, work: Callable[[], Any], on_done: Callable[[Any], None], on_error: Callable[[Any], None]
@@ -567,5 +567,5 @@ class SimulatedPeer:
 
         self.call_later(0.002, run)
 
-    def compacted(self, index: int) -> None:
+    def on_compacted(self, index: int) -> None:
         """Do nothing: simulated peers have no compaction listeners."""
