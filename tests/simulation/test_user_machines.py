@@ -167,4 +167,4 @@ def test_simulation_reports_machine_error(raft_simulation: RaftSimulation, machi
 def test_simulation_detects_divergence(raft_simulation: RaftSimulation) -> None:
     with pytest.raises(AssertionError, match=r"seed \d+: divergence: after entry \d+ ") as raised:
         raft_simulation(UsesTerm, word, seeds=10)
-    assert "with these faults:" in str(raised.value)
+    assert "faults:" in str(raised.value)
