@@ -484,9 +484,7 @@ def test_keeps_unusable_external_snapshot(settings: Settings, caplog: pytest.Log
     with peer_with(with_compaction(settings, watch=True), Lines()) as peer, client_of(peer) as client:
         update(client, 1)
         path = place_snapshot(settings, 12, term=7)
-        wait_for(
-            lambda: "belongs to another log: it has term 7, but the local entry has term 1" in caplog.text, "a warning"
-        )
+        wait_for(lambda: "belongs to another log: it has term 7, but the log has term 1" in caplog.text, "a warning")
         place_snapshot(settings, 1000)
         wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a debug message")
         path.write_bytes(b"rubbish")

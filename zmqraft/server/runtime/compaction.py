@@ -416,19 +416,15 @@ class Compactor:
 
     def _check_external(self, index: int, term: int, *, force: bool) -> None:
         """Raise ValueError if the external snapshot cannot be installed, or _NotYetError if it must be deferred."""
-        log, description = self._log, f"{self._external_path} (index {index})"
+        log, label = self._log, f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
-            raise ValueError(f"{description} is not newer than the log's snapshot (index {log.snapshot.index})")
+            raise ValueError(f"{label} is not newer than the log's snapshot (index {log.snapshot.index})")
         if index > self._engine.last_applied:
-            raise _DeferredError(
-                f"{description} must wait until this peer has applied more than {self._engine.last_applied}"
-            )
-        if (own_term := log.term_at(index)) != term:
-            raise ValueError(
-                f"{description} belongs to another log: it has term {term}, but the local entry has term {own_term}"
-            )
+            raise _DeferredError(f"{label} must wait until the applied index exceeds {self._engine.last_applied}")
+        if (log_term := log.term_at(index)) != term:
+            raise ValueError(f"{label} belongs to another log: it has term {term}, but the log has term {log_term}")
         if not force and (reason := self._deferral_reason(index)) is not None:
-            raise _DeferredError(f"{description} must wait: {reason}")
+            raise _DeferredError(f"{label} must wait: {reason}")
 
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):

@@ -590,9 +590,7 @@ class _PeerThread:
                 "" if machine.inline else f"{name} applier",
             )
             stack.callback(self._applier.close)
-            self._preallocation_thread = stack.enter_context(
-                contextlib.closing(BackgroundThread(f"{name} preallocation"))
-            )
+            self._prealloc_thread = stack.enter_context(contextlib.closing(BackgroundThread(f"{name} preallocation")))
             self._sync_thread = stack.enter_context(contextlib.closing(BackgroundThread(f"{name} sync")))
             self._compaction_thread = BackgroundThread(f"{name} compaction")
             stack.callback(self._stop_compaction)
@@ -794,7 +792,7 @@ class _PeerThread:
         if log.needs_preallocation and not self._is_preallocating:
             self._is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
-            self._preallocation_thread.submit(log.preallocate, self._on_preallocated, self._on_preallocated)
+            self._prealloc_thread.submit(log.preallocate, self._on_preallocated, self._on_preallocated)
         if now < self._next_tick:
             return self._next_tick
         self._next_tick = now + _TICK_INTERVAL

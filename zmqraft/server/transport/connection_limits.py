@@ -296,9 +296,7 @@ def _descriptors() -> Iterable[int]:
 
 def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> bool:
     """Evict the top quarter of the connections with a positive score. Return whether there were any."""
-    ranked = sorted(
-        (value, descriptor) for descriptor in _descriptors() if (value := _with_connection(descriptor, score))
-    )
+    ranked = sorted((value, fd) for fd in _descriptors() if (value := _with_connection(fd, score)))
     for _, descriptor in ranked[len(ranked) * 3 // 4 :]:
         disconnect(descriptor, reason)
     return bool(ranked)

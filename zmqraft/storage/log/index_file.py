@@ -234,21 +234,19 @@ class IndexFile:
         self.data_size = ends[-1] if ends else 0
         self.leftover_count = len(table) - self.count - table[self.count :].count(0)
 
-    def unordered_error(self, position: int, end: int, previous_end: int) -> CorruptionError:
+    def unordered_error(self, position: int, end: int, previous: int) -> CorruptionError:
         """Build the error for an offset that does not exceed the previous offset.
 
         Args:
             position: The entry's position.
             end: The entry's stored end offset.
-            previous_end: The previous entry's end offset.
+            previous: The previous entry's end offset.
 
         Returns:
             The error, with the location of the stored offset.
         """
         index, offset = self.first_index + position, TABLE_OFFSET + _FIELD_SIZE * position
-        problem = (
-            f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {previous_end}"
-        )
+        problem = f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {previous}"
         return corruption_error(self.path, problem, offset, index)
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -438,15 +436,13 @@ class IndexFile:
             position += count_matching(self.first_index, data_left, ends, rest, position, high)
             if position == high:
                 return mismatches
-            checksum = checksums[position - low]
+            stored = checksums[position - low]
             entry = view[self.start_of(position) - base : ends[position] - base]
-            if checksum >> 24 == 0 and is_partial_checksum(
-                entry, self.first_index + position, ends[position], checksum
-            ):
-                checksum = 0
-            mismatches.append((position, checksum))
+            if stored >> 24 == 0 and is_partial_checksum(entry, self.first_index + position, ends[position], stored):
+                stored = 0
+            mismatches.append((position, stored))
             position += 1
-            while not checksum and position < high and not checksums[position - low]:
+            while not stored and position < high and not checksums[position - low]:
                 mismatches.append((position, 0))
                 position += 1
 

@@ -295,15 +295,13 @@ def _infer_term(file: IndexFile, index: int, term_min: int, expected: int) -> in
         ``expected`` if the entry matches its checksum with that term, and otherwise the stored term. If the stored term
         is impossible, the entry's offset is corrupt and ``expected`` is the best guess.
     """
-    term_offset = REQUEST_ID_SIZE + 1
+    offset = REQUEST_ID_SIZE + 1
     position = index - file.first_index
     data = file.entry_bytes(position)
-    patched = (
-        data[:term_offset] + expected.to_bytes(ENTRY_HEADER_SIZE - term_offset, "little") + data[ENTRY_HEADER_SIZE:]
-    )
+    patched = data[:offset] + expected.to_bytes(ENTRY_HEADER_SIZE - offset, "little") + data[ENTRY_HEADER_SIZE:]
     if not file.unmatched(patched, position, position + 1):
         return expected
-    term = int.from_bytes(data[term_offset:ENTRY_HEADER_SIZE], "little")
+    term = int.from_bytes(data[offset:ENTRY_HEADER_SIZE], "little")
     term_max = max(term_min, expected)
     return term if term_min <= term <= term_max else term_max
 

@@ -157,7 +157,7 @@ def _is_next_entry_durable(file: IndexFile, table: array[int], next_position: in
     if next_position >= file.capacity or not table[next_position] > file.data_size:
         return False
     position = next_position - 1
-    stop = next((candidate for candidate in range(next_position, file.capacity) if not table[candidate]), file.capacity)
+    stop = next((i for i in range(next_position, file.capacity) if not table[i]), file.capacity)
     checksums = file.checksums(position, stop)
     data = memoryview(file.read_bytes(file.data_size, max(table[next_position:stop])))
     index = file.first_index + position
@@ -166,14 +166,12 @@ def _is_next_entry_durable(file: IndexFile, table: array[int], next_position: in
         return False
     table[position] = end
     in_flight = False
-    for candidate in range(next_position, stop):
-        mark = mark_of(checksums[candidate - position])
-        if mark == MARK_NONE or not table[candidate - 1] < table[candidate]:
+    for i in range(next_position, stop):
+        mark = mark_of(checksums[i - position])
+        if mark == MARK_NONE or not table[i - 1] < table[i]:
             continue
-        checksum = checksums[candidate - position : candidate - position + 1]
-        if count_matching(
-            file.first_index, data[table[candidate - 1] - file.data_size :], table, checksum, candidate, candidate + 1
-        ):
+        checksum = checksums[i - position : i - position + 1]
+        if count_matching(file.first_index, data[table[i - 1] - file.data_size :], table, checksum, i, i + 1):
             if mark == MARK_DURABLE or in_flight:
                 return True
             in_flight = True
