@@ -46,6 +46,9 @@ def init(directory: Path, addresses: tuple[str, ...], data_dir: Path | None) -> 
     Example: zmqraft init cluster 10.0.0.1:8047 10.0.0.2:8047 10.0.0.3:8047
     """
     urls = [parse_url(address) for address in addresses]
+    for url in urls:
+        if urls.count(url) > 1:
+            raise ConfigurationError(f"{url} is listed twice; each peer needs its own address")
     directory.mkdir(parents=True, exist_ok=True)
     config, keys = directory / INIT_FILE_NAME, directory / "keys"
     if config.exists():

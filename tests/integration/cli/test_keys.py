@@ -127,3 +127,10 @@ def test_run_rejects_invalid_or_exposed_keys(tmp_path: Path, name: str, change: 
     result = run_command("run", "-c", tmp_path / "cluster.yaml", "a")
     assert_fails_in_one_line(result, reason)
     assert b"hush" not in result.stderr
+
+
+def test_init_rejects_duplicate_address(tmp_path: Path) -> None:
+    """No peer could load the file, and its existence would block a corrected `init`."""
+    result = run_command("init", tmp_path / "cluster", "127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1")
+    assert_fails_in_one_line(result, "tcp://127.0.0.1:8047 is listed twice")
+    assert not (tmp_path / "cluster").exists()
