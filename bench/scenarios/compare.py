@@ -189,8 +189,8 @@ def _fractions(results: dict[str, Result]) -> str:
     if not {BASELINE, ZMQRAFT_CPP} <= results.keys():
         return ""
     rates, baseline = results[ZMQRAFT_CPP].per_s, results[BASELINE].per_s
-    fractions = ", ".join(f"{median(rates[n]) / median(baseline[n]):.2f} with {n:,}" for n in CONCURRENCIES)
-    return f"\nThe zmqraft log reached these fractions of the baseline: {fractions} in flight."
+    fractions = " and ".join(f"{median(rates[n]) / median(baseline[n]):.0%} at {n:,}" for n in CONCURRENCIES[1:])
+    return f"\nWith the C++ client, zmqraft's throughput relative to the baseline was {fractions} in flight."
 
 
 def _chart(results: dict[str, Result]) -> str:
