@@ -32,7 +32,7 @@ DEPTH_MAX: Final = 16
 _INT_MIN: Final = -(2**31)
 _INT_MAX: Final = 2**31 - 1
 
-_CONSTANT, _NUMBER, _TEXT, _BYTES, _LIST, _MAP, _REFUSED = range(7)
+_CONSTANT, _NUMBER, _TEXT, _BYTES, _LIST, _MAP, _UNSUPPORTED = range(7)
 
 
 def _read_by(kind: int, *formats: str) -> Iterator[tuple[int, Any, Any, int]]:
@@ -49,13 +49,13 @@ _TYPES: Final[list[tuple[int, Any, Any, int]]] = [
     *((_LIST, length, None, 0) for length in range(16)),
     *((_TEXT, length, None, 0) for length in range(32)),
     (_CONSTANT, None, None, 0),
-    (_REFUSED, 0, None, 0),
+    (_UNSUPPORTED, 0, None, 0),
     (_CONSTANT, False, None, 0),
     (_CONSTANT, True, None, 0),
     *_read_by(_BYTES, "B", "H", "I"),
-    *[(_REFUSED, 0, None, 0)] * 3,
+    *[(_UNSUPPORTED, 0, None, 0)] * 3,
     *_read_by(_NUMBER, "f", "d", "B", "H", "I", "Q", "b", "h", "i", "q"),
-    *[(_REFUSED, 0, None, 0)] * 5,
+    *[(_UNSUPPORTED, 0, None, 0)] * 5,
     *_read_by(_TEXT, "B", "H", "I"),
     *_read_by(_LIST, "H", "I"),
     *_read_by(_MAP, "H", "I"),
@@ -113,7 +113,7 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
                 raise IndexError
             items.append(data[position:end] if kind == _BYTES else data[position:end].decode())
             position = end
-        elif kind == _REFUSED:
+        elif kind == _UNSUPPORTED:
             raise RemoteProtocolError(f"MessagePack of type 0x{data[position - 1]:02x} is not accepted")
         else:
             length = 2 * value if kind == _MAP else value

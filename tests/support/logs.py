@@ -8,9 +8,9 @@ from typing import Any
 from zmqraft.api import LogBase
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, FileSystem
-from zmqraft.testing.entries import batch_of, forget_requests, make_entry, random_entry, read_all, request_id_at
+from zmqraft.testing.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 
-__all__ = ["batch_of", "forget_requests", "make_entry", "random_entry", "read_all", "request_id_at"]
+__all__ = ["batch_of", "expire_request_ids", "make_entry", "random_entry", "read_all", "request_id_at"]
 
 
 def entries(first: int, last: int, term: int = 1, data: bytes = b"data") -> list[LogEntry]:

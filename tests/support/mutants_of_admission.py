@@ -57,7 +57,7 @@ ADMISSION = (
     Mutant(
         "admission: any incarnation of a founder is admitted",
         "28",
-        changed(Admission, "_admit_as_founder", "== self._record.incarnation", ""),
+        changed(Admission, "_admit_as_initial_member", "== self._record.incarnation", ""),
         f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
     ),
     # Needs one of five members to be unreachable throughout the recovery of another.

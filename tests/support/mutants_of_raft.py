@@ -128,7 +128,7 @@ RAFT = (
     RareMutant(
         "a more up-to-date peer does not campaign after a pre-vote",
         "44",
-        changed(Raft, "_step_pre_vote", "if is_behind and is_passive", "if False"),
+        changed(Raft, "_step_pre_vote", "if is_behind and is_eligible", "if False"),
         transcript("44_election_during_change"),
     ),
     Mutant(
@@ -301,7 +301,7 @@ RAFT = (
         "29",
         changed(
             config_updates,
-            "change_to",
+            "build_joint_config",
             "return current.joint_with(tuple(peers))",
             "return ClusterConfiguration(tuple(peers))",
         ),
@@ -370,7 +370,7 @@ RAFT = (
         "a removed leader steps down before its removal is committed",
         "W10",
         both(
-            changed(Raft, "is_removed", "and not self.is_changing", ""),
+            changed(Raft, "is_removed", "and not self.is_reconfiguring", ""),
             changed(LeadershipTransfer, "_leave_cluster", "if self._is_removal_applied or", "if True or"),
         ),
         transcript("w10_removed_leader_steps_down_last"),

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
 from zmqraft.server.engine.log_writer import BackgroundSync
-from zmqraft.testing.entries import with_single_entries
+from zmqraft.testing.entries import to_append_entries
 
 _SHOWN = (
     constants.REQUEST_VOTE,
@@ -111,7 +111,7 @@ class ScriptedCluster(VirtualCluster):
             with self.clock_of(self.peers[peer_id]):
                 super().start(peer_id)
             # Polls are not delivered, so a change of members must not wait for them.
-            self.peers[peer_id].running._promotion.may_begin = lambda change, now: True
+            self.peers[peer_id].running._promotion.can_start_change = lambda change, now: True
 
     def crash(self, *ids: str) -> None:
         super().crash(*ids)
@@ -137,7 +137,7 @@ class ScriptedCluster(VirtualCluster):
             self.links.pop(pair, None)
 
     def deliver(self, source: str, target: str, frames: list[bytes]) -> None:
-        frames = [frames[0], *with_single_entries(frames[1:])]
+        frames = [frames[0], *to_append_entries(frames[1:])]
         held = Held(source, target, False, self.identity(source, target), frames[1], frames)
         self._request_types[held.identity, frames[0]] = held.message_type
         if held.message_type in _SHOWN:

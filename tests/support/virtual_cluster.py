@@ -34,7 +34,7 @@ from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.compaction import configuration_at
 from zmqraft.storage import MemoryLog, MemoryPersistence
-from zmqraft.testing.entries import with_single_entries
+from zmqraft.testing.entries import to_append_entries
 from zmqraft.testing.simulator.cluster import ClusterBase
 from zmqraft.testing.simulator.peer import SimulatedPeer
 
@@ -282,7 +282,7 @@ class VirtualCluster(ClusterBase[Peer]):
             self._last_sent[pair] = self.now
             frames, entries = action.message
             message = frames + (entries.frames() if entries is not None else [])
-            self.sent.append((*pair, [message[0], *with_single_entries(message[1:])]))
+            self.sent.append((*pair, [message[0], *to_append_entries(message[1:])]))
             self.deliver(*pair, message)
 
     def identity(self, source: str, target: str) -> bytes:

@@ -61,10 +61,10 @@ class Output:
         """Write one line of JSON."""
         self.write(json.dumps(record, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n")
 
-    def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], numbers_from: int | None = None) -> None:
+    def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.
 
-        Columns from ``numbers_from`` on are right-aligned. A row may be shorter than ``columns``.
+        Columns from ``right_align_from`` on are right-aligned. A row may be shorter than ``columns``.
         """
         from rich.box import SIMPLE_HEAD
         from rich.console import Console
@@ -74,7 +74,7 @@ class Output:
         styled = is_terminal()
         table = Table(box=SIMPLE_HEAD if styled else None, pad_edge=False)
         for position, name in enumerate(columns):
-            is_number = numbers_from is not None and position >= numbers_from
+            is_number = right_align_from is not None and position >= right_align_from
             table.add_column(name, justify="right" if is_number else "left", overflow="fold", no_wrap=position > 0)
         for row in rows:
             table.add_row(*map(Text, row))
@@ -108,7 +108,10 @@ def describe_version() -> str:
 
 
 def encode_data(data: bytes, encoding: str) -> dict[str, str]:
-    """Return the JSON fields for ``data``. The "text" encoding is implicit, and falls back to base64."""
+    """Return the JSON fields for ``data``.
+
+    Text omits the ``encoding`` field. Invalid UTF-8 falls back to base64.
+    """
     if encoding == "text":
         try:
             return {"data": data.decode()}

@@ -32,7 +32,7 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
     responses = _query(cluster.urls, cluster)
     members = _member_ids(responses.values())
     responses |= _query([url for url in members if url not in responses], cluster)
-    # The file may still list peers that were removed and stopped.
+    # The configuration file may still list peers that were removed and stopped.
     removed = set(cluster.configured_urls.values()) - set(members) if members else set()
     responses = {url: reply for url, reply in responses.items() if reply.log is not None or url not in removed}
     # While encryption is being enabled, members have URLs that are not in the cluster configuration yet.
@@ -50,13 +50,13 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
         for peer_id, _, response in peers:
             if (log := response.log) is None:
                 continue
-            if log.waits_for:
-                notice(f"{peer_id} cannot compact its log yet: {log.waits_for}")
+            if log.compaction_waits_for:
+                notice(f"{peer_id} cannot compact its log yet: {log.compaction_waits_for}")
             for name, index in log.consumers.items() if log.is_leader else ():
                 notice(f"consumer {name} has read up to entry {index}, {log.last_applied - index} entries behind")
         errors = {peer_id: response.error for peer_id, _, response in peers}
         if not members:
-            notice("no peer responded; select the cluster with -c or --url, or run zmqraft doctor for the cause")
+            notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
         elif error := quorum_error([*members.values()], errors):
             notice(f"the cluster cannot accept writes: {error}")
     return 0 if all(response.log for _, _, response in peers) else 1

@@ -83,7 +83,7 @@ class AppendReply:
 
 
 class SnapshotReply(enum.Enum):
-    """A peer's verdict on a snapshot chunk.
+    """A peer's reply to a snapshot chunk.
 
     Attributes:
         STALE: The chunk is from an earlier term.

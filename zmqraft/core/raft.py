@@ -27,10 +27,13 @@ quorum of the latest configuration is available:
 - Votes depend only on the candidate's log, not on its membership, because the voter's configuration may be stale.
 - A peer that rejects a pre-vote because its own log is more up-to-date immediately campaigns itself.
 
-Thus the peer with the most up-to-date log becomes a candidate, and every peer may vote for it. No other peer can
-disrupt it with a higher term, because none would win a pre-vote. These rules affect only liveness: a pre-vote is not
-binding and changes no durable state. A leader still needs votes from a quorum of its own configuration in a single
-term, and each peer votes at most once per term, for a log that is at least as up-to-date as its own (§5.2, §5.4.1).
+Thus the peer with the most up-to-date log can win: it campaigns if it is asked for a pre-vote, and every peer may vote
+for it. Another peer may win instead, if a quorum accepts its log. A peer that cannot win a pre-vote does not increment
+its term, so it cannot disrupt the election.
+
+These rules affect only liveness: a pre-vote is not binding and changes no durable state. A leader still needs votes
+from a quorum of its own configuration in a single term, and each peer votes at most once per term, for a log that is
+at least as up-to-date as its own (§5.2, §5.4.1).
 """
 
 from __future__ import annotations
@@ -68,12 +71,12 @@ from zmqraft.errors import InvariantError
 logger = logging.getLogger(__name__)
 
 #: Time limit for replication to a removed peer, as a multiple of the maximum election timeout.
-_LEAVING_TIMEOUTS = 10
+_REMOVAL_GRACE_FACTOR = 10
 
 #: Lifetime of `Raft.timeout_extension`, in seconds.
-_EXTENSION_TTL = 30.0
+_TIMEOUT_EXTENSION_TTL = 30.0
 #: Upper bound of `Raft.timeout_extension`, as a multiple of the maximum election timeout.
-_EXTENSION_TIMEOUTS = 10
+_TIMEOUT_EXTENSION_FACTOR_MAX = 10
 
 #: Time slots per heartbeat interval. Heartbeats are aligned to slots, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
@@ -82,7 +85,8 @@ _HEARTBEAT_GRID = 8
 class Role(enum.Enum):
     """The role of a peer (§5.1).
 
-    A learner is a peer that is not in its own configuration, or is not admitted yet. zmq-raft calls this role "client".
+    A learner is a peer that is not in its own configuration, or that started without data and may not vote yet
+    (docs/protocol.md, "Admission"). zmq-raft calls this role "client".
     """
 
     FOLLOWER = "follower"
@@ -104,7 +108,7 @@ class Timing:
         election_max: Upper bound of the randomized election timeout.
         election_start_extra: Added to the first election timeout, so that an existing leader has time to connect.
         heartbeat: Interval between heartbeats.
-        commit_notice: Delay before a new commit index is sent by itself, unless an append carries it first.
+        commit_notice: Delay before a new commit index is sent in a separate message, if no append has carried it.
         vote_retry: Delay before a rejected vote request is retried.
     """
 
@@ -153,29 +157,29 @@ class Raft:
         #: The highest index that is durable on this peer.
         self.synced_index = log.last_index
         self.leader_id: str | None = None
-        #: The leader as reported by other peers. No leader contacts a learner, so it redirects clients by this hint.
+        #: The leader as reported by other peers. A learner redirects clients to it while `leader_id` is None.
         self.leader_hint: str | None = None
         #: Human-readable cause of the last leader change. A candidate's reason carries over when it becomes leader.
-        self.reason = self._unknown_reason
+        self.leader_change_reason = self._unknown_reason
         # The term and reason of each member's last vote request.
         self._vote_requests: dict[str, tuple[int, str]] = {}
         #: False after installing a snapshot without a configuration; see `on_snapshot_installed`. Such a peer does not
         #: campaign.
         self.is_configuration_known = is_configuration_known
-        #: False while this peer may have lost votes and acknowledged entries; see `admit`. Until then, the host must
-        #: not pass in requests from leaders or candidates.
+        #: False while this peer might have lost its persisted vote, or entries that it had acknowledged. Until `admit`
+        #: is called, the host must not pass in requests from leaders or candidates.
         self.is_admitted = is_admitted
-        self.role = self._passive_role
+        self.role = self._follower_or_learner
         #: Ids of all peers ever removed by a change, committed or not. The host persists and extends this set.
         self.removed: set[str] = set()
-        self._note_removals(configurations)
-        #: The leader's replication state for each follower, including those in `leaving`. It is recreated on every
-        #: change of role or term, and when a member is added again, so it is never stale.
+        self._record_removals(configurations)
+        #: The leader's replication state for each follower, including those in `departing_peers`. It is recreated on
+        #: every change of role or term, and when a member is added again, so it is never stale.
         self.progress: dict[str, Progress] = {}
         # The sequence number of the latest read; see `begin_read`.
         self._newest_read = 0
         # Whether an append has been sent since that read arrived.
-        self._is_read_sent = True
+        self._append_sent_since_read = True
         self._timing = timing or Timing()
         self._random = random
         self._prevent_spiral_elections = prevent_spiral_elections
@@ -185,14 +189,14 @@ class Raft:
         #: The time of the last message from a leader.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
-        # The cached CheckQuorum deadline; see `_renew_quorum`.
+        # The cached CheckQuorum deadline; see `_update_quorum_deadline`.
         self._quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.timeout_extension = 0.0
         self._extension_expires_at = math.inf
         #: Whether the last write was so slow that another blocking write could trigger an election.
         self.has_slow_disk = False
-        # The time at which `note_stall` last extended the timeouts.
+        # The time at which `record_stall` last extended the timeouts.
         self._stalled_at = -math.inf
         #: Whether this candidate is in the pre-vote phase, and has not incremented its term yet.
         self.in_pre_vote = False
@@ -208,7 +212,7 @@ class Raft:
         self._vote_latency = 0.0
         # The highest term seen in a pre-vote response.
         self._highest_term = 0
-        self._draw_timeout()
+        self._randomize_timeout()
         self._restart_election_timer(now)
         self._election_at += self._timing.election_start_extra
         if set(self.configuration.urls) == {peer_id} and is_admitted and is_configuration_known:
@@ -240,19 +244,19 @@ class Raft:
         return self.leader_hint if self.leader_id is None and self.role is Role.LEARNER else self.leader_id
 
     @property
-    def leaving(self) -> dict[str, str]:
+    def departing_peers(self) -> dict[str, str]:
         """URLs of the removed peers that have not learned of their removal yet, by id."""
         return {peer_id: progress.url for peer_id, progress in self.progress.items() if progress.leaves_at < math.inf}
 
     @property
     def peer_urls(self) -> dict[str, str]:
         """URLs of all other peers that this peer may need to contact, by id."""
-        urls = self.leaving | self.configuration.urls
+        urls = self.departing_peers | self.configuration.urls
         urls.pop(self.id, None)
         return urls
 
     @property
-    def is_changing(self) -> bool:
+    def is_reconfiguring(self) -> bool:
         """Whether a configuration change is in progress. Changes must not overlap (§6)."""
         return self.configuration.is_joint or self.configurations.current_index > self.commit_index
 
@@ -267,10 +271,10 @@ class Raft:
     @property
     def is_removed(self) -> bool:
         """Whether this leader must step down, because a committed configuration excludes it (§6)."""
-        return self.is_leader and self.id not in self.configuration and not self.is_changing
+        return self.is_leader and self.id not in self.configuration and not self.is_reconfiguring
 
     @property
-    def _passive_role(self) -> Role:
+    def _follower_or_learner(self) -> Role:
         return Role.FOLLOWER if self.is_admitted and self.id in self.configuration else Role.LEARNER
 
     @property
@@ -291,7 +295,7 @@ class Raft:
         previous = self.configurations.previous
         return previous is not None and self.id in previous and self.configurations.current_index > self.commit_index
 
-    def _draw_timeout(self) -> None:
+    def _randomize_timeout(self) -> None:
         """Pick a new randomized election timeout. It is kept until it expires or the leader changes."""
         self._timeout = self._random.uniform(self._timing.election_min, self._timing.election_max)
         if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self._timing.vote_retry:
@@ -316,12 +320,12 @@ class Raft:
     def admit(self, term: int, configuration: ClusterConfiguration, now: float) -> None:
         """Admit a peer that started without data. It may vote only in terms after ``term``.
 
-        ``configuration`` applies unless the log contains one, because no entry records the initial members.
+        The initial members are not in the log, so ``configuration`` is used if the log has no CONFIG entry.
         """
         self.is_admitted = True
         if self.configurations.current_index == 0:
             self.configurations = ConfigurationHistory(configuration)
-        self.become_follower(max(term, self.current_term), now, self.reason)
+        self.become_follower(max(term, self.current_term), now, self.leader_change_reason)
         if self.current_term:
             self.voted_for = self.id
         self._restart_election_timer(now)
@@ -339,10 +343,10 @@ class Raft:
             self._verified_index = 0
         if self.is_leader:
             self._restart_election_timer(now)
-        self.role = self._passive_role
+        self.role = self._follower_or_learner
         self.in_pre_vote = False
         self.leader_id = None
-        self.reason = reason
+        self.leader_change_reason = reason
         self.progress = {}
 
     def become_pre_candidate(self, now: float, reason: str) -> None:
@@ -369,13 +373,13 @@ class Raft:
     def _begin_election(self, now: float, in_flight: dict[str, float], reason: str) -> None:
         self.role = Role.CANDIDATE
         self.leader_id = None
-        self.reason = reason
+        self.leader_change_reason = reason
         self.progress = {}
         self._votes = {self.id}
         self._rejected_by = set()
         self._vote_retry_at = in_flight
         self._vote_sent_at = dict.fromkeys(in_flight, now)
-        self._draw_timeout()
+        self._randomize_timeout()
         self._restart_election_timer(now)
         self._count_votes(now)
 
@@ -384,7 +388,7 @@ class Raft:
         if not is_quorum(self._votes, self.configuration.voters):
             return
         if self.in_pre_vote:
-            self.become_candidate(now, self.reason)
+            self.become_candidate(now, self.leader_change_reason)
         else:
             self.become_leader(now)
 
@@ -409,7 +413,7 @@ class Raft:
         for peer_id, url in self.configuration.urls.items():
             if peer_id != self.id and peer_id not in self.progress:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
-        self._quorum_until = max(self._renew_quorum(now), now + self._timing.vote_retry)
+        self._quorum_until = max(self._update_quorum_deadline(now), now + self._timing.vote_retry)
 
     def _update_progress(self, now: float) -> None:
         """Update the leader's `progress` for a new configuration.
@@ -417,7 +421,7 @@ class Raft:
         Replication to removed peers continues until they have the entry that removes them, because they would otherwise
         keep campaigning. They do not count toward any quorum.
         """
-        for peer_id in self.leaving:
+        for peer_id in self.departing_peers:
             if peer_id in self.configuration:
                 # The peer was added again, possibly with an empty disk, so its match index is no longer valid.
                 del self.progress[peer_id]
@@ -425,7 +429,7 @@ class Raft:
         for peer_id, progress in self.progress.items():
             progress.url = self.configuration.urls.get(peer_id, progress.url)
             if peer_id not in self.configuration:
-                progress.leaves_at = now + _LEAVING_TIMEOUTS * self._timing.election_max
+                progress.leaves_at = now + _REMOVAL_GRACE_FACTOR * self._timing.election_max
 
     # --- timers -----------------------------------------------------------------------------------------------------
 
@@ -434,7 +438,7 @@ class Raft:
         if now >= self._extension_expires_at:
             self.timeout_extension, self._extension_expires_at = 0.0, math.inf
         if self.is_leader:
-            if now >= self.tick_at and now >= self._renew_quorum(now):
+            if now >= self.tick_at and now >= self._update_quorum_deadline(now):
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
                 silence_ms = (now - self._quorum_contact_at(now)) * 1000
                 self.step_down(now, f"no quorum responded to {self.id} for {silence_ms:.0f} ms")
@@ -444,7 +448,7 @@ class Raft:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
                 # The election timed out without a rejection, so the voters may still be persisting their votes.
                 self._extend_timeouts(2 * self.timeout_extension or self._timing.election_max, now)
-            self._draw_timeout()
+            self._randomize_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
                 self.become_follower(self.current_term, now, f"{self.id} is no longer a member")
@@ -465,23 +469,24 @@ class Raft:
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
-            return self.reason  # The previous election had no winner.
+            return self.leader_change_reason  # The previous election had no winner.
         if self.leader_id is None or self.leader_contact_at == -math.inf:
             return "no known leader"
         return f"no heartbeat from {self.leader_id} for {(now - self.leader_contact_at) * 1000:.0f} ms"
 
-    def note_stall(self, now: float) -> None:
-        """Record that this peer was stalled, for example by an overloaded machine. Step received messages first.
+    def record_stall(self, now: float) -> None:
+        """Record that this peer was stalled, for example by an overloaded machine.
 
-        After a stall, silence does not imply failure: messages may be delayed, or the other peers had nothing to
-        respond to. The timeout is therefore restarted, but only once until the next contact.
+        Process pending messages before calling this. After a stall, missing messages do not imply a failure: they may
+        be delayed, and this peer sent no requests during the stall. The timeout is therefore restarted, but at most
+        once between two contacts.
         """
         if self.last_contact(now) > self._stalled_at:
             self._stalled_at = now
             if not self.is_leader:
                 self._restart_election_timer(now)
 
-    def note_write(self, seconds: float, now: float) -> None:
+    def record_write(self, seconds: float, now: float) -> None:
         """Record that a disk write took ``seconds``.
 
         If it was slow, the other peers' disks probably are too, so timeouts are extended by that duration. Otherwise a
@@ -495,10 +500,9 @@ class Raft:
 
     def _extend_timeouts(self, seconds: float, now: float) -> None:
         if seconds >= self.timeout_extension / 2:
-            self._extension_expires_at = now + _EXTENSION_TTL
-        self.timeout_extension = min(
-            max(seconds, self.timeout_extension), _EXTENSION_TIMEOUTS * self._timing.election_max
-        )
+            self._extension_expires_at = now + _TIMEOUT_EXTENSION_TTL
+        limit = _TIMEOUT_EXTENSION_FACTOR_MAX * self._timing.election_max
+        self.timeout_extension = min(max(seconds, self.timeout_extension), limit)
 
     def last_contact(self, now: float) -> float:
         """Return the time of the last contact with a quorum (on a leader) or with a leader; -inf if there was none."""
@@ -509,7 +513,7 @@ class Raft:
         contacts = {peer_id: progress.last_contact for peer_id, progress in self.progress.items()}
         return quorum_value(contacts | {self.id: now}, self.configuration.voters)
 
-    def _renew_quorum(self, now: float) -> float:
+    def _update_quorum_deadline(self, now: float) -> float:
         """Recompute and return the CheckQuorum deadline, at which this leader must step down.
 
         The deadline is one maximum election timeout after the last contact with a quorum. Responses can only postpone
@@ -552,7 +556,7 @@ class Raft:
         granted = request.term == self.current_term and self.voted_for in (None, request.candidate_id) and not is_behind
         if granted:
             if self.role is Role.CANDIDATE:
-                self.become_follower(self.current_term, now, self.reason)
+                self.become_follower(self.current_term, now, self.leader_change_reason)
             self.voted_for = request.candidate_id
             self._voted_at = now
             self._restart_election_timer(now)
@@ -568,8 +572,8 @@ class Raft:
         if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self._timing.election_min):
             return False
         # A learner first waits for its election timeout. Meanwhile it tries to catch up, in case a leader exists.
-        is_passive = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
-        if is_behind and is_passive and self._can_campaign:
+        is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
+        if is_behind and is_eligible and self._can_campaign:
             self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
         return not is_behind
 
@@ -581,8 +585,8 @@ class Raft:
             self._restart_election_timer(now)
         self._vote_retry_at[peer_id] = math.inf
         self._vote_sent_at[peer_id] = now
-        log = self.log
-        return RequestVote(self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, self.reason)
+        log, reason = self.log, self.leader_change_reason
+        return RequestVote(self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, reason)
 
     def step_vote_reply(self, peer_id: str, reply: VoteReply, now: float) -> None:
         """Handle the response to the last vote or pre-vote request sent to a peer in the current term."""
@@ -620,7 +624,7 @@ class Raft:
             return None
         if request.term < self.current_term:
             return AppendReply(self.current_term, False)
-        if request.leader_id not in self.configuration and self._contradicts_commit(request):
+        if request.leader_id not in self.configuration and self._conflicts_with_committed(request):
             return None
         self._follow(request.term, request.leader_id, now)
         if request.prev_index > self.log.last_index:
@@ -663,7 +667,7 @@ class Raft:
             return False
         return leader_id == self.leader_id or not self._in_leader_lease(now)
 
-    def _contradicts_commit(self, request: AppendEntries) -> bool:
+    def _conflicts_with_committed(self, request: AppendEntries) -> bool:
         """Return whether the leader's log conflicts with a committed entry."""
         log = self.log
         is_prev_committed = log.snapshot_index <= request.prev_index <= self.commit_index
@@ -679,7 +683,7 @@ class Raft:
         and calls `on_snapshot_installed`.
 
         Returns:
-            The verdict, or None if the sender is not accepted as a leader and gets no reply.
+            The reply, or None if the sender is not accepted as a leader.
 
         Raises:
             InvariantError: The term has two leaders. The host must stop.
@@ -717,7 +721,7 @@ class Raft:
         self.commit_index = index
         self.synced_index = max(self.synced_index, index)
         self._verified_index = max(self._verified_index, index)
-        self._update_passive_role()
+        self._update_follower_or_learner()
 
     def step_committed_entries(
         self, entries: Entries, configurations: Sequence[tuple[int, ClusterConfiguration]], now: float
@@ -729,14 +733,14 @@ class Raft:
         first, last = entries.first_index, entries.last_index
         if self.role is not Role.LEARNER or first > self.commit_index + 1 or last <= self.commit_index:
             return
-        self.step_committed_snapshot(entries.term_runs()[-1][1], now)
+        self.advance_learner_term(entries.term_runs()[-1][1], now)
         prev_index = first - 1
         if first <= self.log.snapshot_index:
             entries, prev_index = entries.slice(self.log.first_index, last), self.log.snapshot_index
         self._append_missing(AppendEntries("", self.current_term, prev_index, 0, last, entries, configurations))
         self._commit_to(last)
 
-    def step_committed_snapshot(self, term: int, now: float) -> None:
+    def advance_learner_term(self, term: int, now: float) -> None:
         """Advance a learner to the term of committed data that it has fetched."""
         if self.role is Role.LEARNER and term > self.current_term:
             self.become_follower(term, now, self._unknown_reason)
@@ -800,10 +804,10 @@ class Raft:
             self._adopt_term(term, leader_id, now)
         if self.leader_id is None:
             request_term, reason = self._vote_requests.get(leader_id, (0, ""))
-            self.reason = reason if reason and request_term == term else self._unknown_reason
-            # The winner had the shortest timeout. If the losers kept their longer timeouts, the next election would be
-            # delayed.
-            self._draw_timeout()
+            self.leader_change_reason = reason if reason and request_term == term else self._unknown_reason
+            # Re-randomize on a leader change. The peer with the shortest timeout usually wins, so the remaining
+            # timeouts are biased high, which would delay the next election.
+            self._randomize_timeout()
         self.leader_id = leader_id
         self.leader_contact_at = now
         self._restart_election_timer(now)
@@ -840,11 +844,11 @@ class Raft:
         self._effects.append(AppendToLog(missing))
         configurations = [(index, config) for index, config in request.configurations if index >= missing.first_index]
         if self.configurations.append(configurations):
-            self._note_removals(configurations)
+            self._record_removals(configurations)
             self.is_configuration_known = True
-            self._update_passive_role()
+            self._update_follower_or_learner()
 
-    def _note_removals(self, configurations: Iterable[tuple[int, ClusterConfiguration]]) -> None:
+    def _record_removals(self, configurations: Iterable[tuple[int, ClusterConfiguration]]) -> None:
         for _, configuration in configurations:
             self.removed |= configuration.removed
 
@@ -854,12 +858,12 @@ class Raft:
         self._verified_index = min(self._verified_index, index)
         self._effects.append(TruncateLog(index))
         if self.configurations.truncate_after(index):
-            self._update_passive_role()
+            self._update_follower_or_learner()
 
-    def _update_passive_role(self) -> None:
+    def _update_follower_or_learner(self) -> None:
         """Switch between follower and learner after the configuration has changed."""
         if self.role in (Role.FOLLOWER, Role.LEARNER):
-            self.role = self._passive_role
+            self.role = self._follower_or_learner
 
     # --- replication: leader ----------------------------------------------------------------------------------------
 
@@ -875,7 +879,7 @@ class Raft:
         self.log.append(entries.last_index, runs)
         self._effects.append(AppendToLog(entries))
         if self.configurations.append(configurations):
-            self._note_removals(configurations)
+            self._record_removals(configurations)
             self._update_progress(now)
 
     def message_to(self, peer_id: str, now: float, *, supports_notices: bool = False) -> ToPeer | None:
@@ -913,32 +917,32 @@ class Raft:
             prev_index=progress.next - 1,
             prev_term=prev_term,
             # After a reconnect, a zmq-raft peer treats a retransmission as a new request, and stops if prev_index is
-            # below its commit index. So never let a request commit its own entries on such a peer.
+            # below its commit index. So cap the commit index at prev_index for such a peer.
             commit_index=self.commit_index if supports_notices else min(self.commit_index, progress.next - 1),
             last_index=self.log.last_index,
             count_max=1 if progress.state is ProgressState.PROBE else None,
         )
 
-    def await_commit(self, peer_id: str, index: int) -> None:
+    def request_commit_notice(self, peer_id: str, index: int) -> None:
         """Notify a follower as soon as ``index`` is committed, because its application is waiting for that entry."""
         if (progress := self.progress.get(peer_id)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
-    def heartbeat_after(self, now: float) -> float:
-        """Return the latest time of the next heartbeat to a follower that responds now."""
+    def heartbeat_deadline(self, now: float) -> float:
+        """Return the deadline for the next heartbeat after ``now``, rounded up to a time slot."""
         grid = self._timing.heartbeat / _HEARTBEAT_GRID
         return math.ceil((now + self._timing.heartbeat) / grid) * grid
 
     def _next_heartbeat(self, now: float) -> float:
         """Return the time of the next heartbeat to a follower that has just responded."""
-        due, earliest = self.heartbeat_after(now), now + self._timing.heartbeat / 2
-        # Join another follower's earlier heartbeat, so that all heartbeats converge on one wake-up.
+        due, earliest = self.heartbeat_deadline(now), now + self._timing.heartbeat / 2
+        # Coalesce with another follower's earlier heartbeat, so that all heartbeats converge on one wake-up.
         for progress in self.progress.values():
             if earliest < progress.heartbeat_at < due:
                 due = progress.heartbeat_at
         return due
 
-    def is_heartbeat(self, progress: Progress | None) -> bool:
+    def has_only_heartbeat_in_flight(self, progress: Progress | None) -> bool:
         """Return whether a follower is up-to-date, and the only request in flight to it is an idle heartbeat."""
         last = self.log.last_index
         newest = (last, last, self.commit_index, self._newest_read)
@@ -950,7 +954,7 @@ class Raft:
         For a message without entries, ``last_index`` is its ``prev_index``.
         """
         self.progress[peer_id].record_sent(message.prev_index, last_index, message.commit_index, self._newest_read)
-        self._is_read_sent = True
+        self._append_sent_since_read = True
 
     def appends_lost(self, peer_id: str) -> None:
         """Abandon the requests in flight to a peer, so that their entries are retransmitted."""
@@ -958,7 +962,7 @@ class Raft:
             progress.abandon_pending()
 
     def probe_at_end(self, peer_id: str) -> None:
-        """Abandon the requests in flight to a peer that is catching up by itself, and probe at the end of the log."""
+        """Abandon the requests in flight to a peer that fetches entries itself, and probe at the end of the log."""
         if (progress := self.progress.get(peer_id)) is not None:
             progress.abandon_pending()
             progress.next = self.log.last_index + 1
@@ -1050,9 +1054,9 @@ class Raft:
         All reads that arrive before the next append share a number. They cost one round trip together, and under load
         they piggyback on replication.
         """
-        if self._is_read_sent:
+        if self._append_sent_since_read:
             self._newest_read += 1
-            self._is_read_sent = False
+            self._append_sent_since_read = False
         return self._newest_read
 
     def confirmed_read(self) -> int:

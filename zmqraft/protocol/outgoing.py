@@ -86,7 +86,7 @@ class Failure(enum.Enum):
     NO_RESPONSE = "accepts connections but does not respond to requests"
     KEYS_NEEDED = "accepts only encrypted connections: set keys to the path of a key file"
     NO_KEYS = "has no keys, but its url has one: set keys on that peer"
-    OTHER_KEY = "uses keys, but keeps closing handshakes for the key {key}: check that this is its public key"
+    OTHER_KEY = "repeatedly failed the CURVE handshake with server key {key}: check that this is its public key"
     KEY_REFUSED = (
         "does not accept the key of this process: add its public key, {own_key}, to {authorized} on the peers "
         "(for a peer, use zmqraft member add)"

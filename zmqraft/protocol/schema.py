@@ -249,7 +249,7 @@ class Protocols:
         constants.REQUEST_LOG_INFO,
         "peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
-        " snapshot_size:uint prune_index:uint consumers:json? waits_for:string?",
+        " snapshot_size:uint prune_index:uint consumers:json? compaction_waits_for:string?",
     )
     #: Extension: RequestLogInfo from a zmqraft peer. The extra response frames are the fields of a ``Report``.
     POLL: Final = FramesProtocol(

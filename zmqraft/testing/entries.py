@@ -7,7 +7,7 @@ from random import Random
 from zmqraft import constants
 from zmqraft.api.log import LogBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.server.engine.peers.inbound import unpacked
+from zmqraft.server.engine.peers.inbound import unpack_append
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.testing.contracts.base import check
 
@@ -38,15 +38,15 @@ def batch_of(*entries: LogEntry) -> EntryBatch:
     return EntryBatch.from_entries(entries)
 
 
-def with_single_entries(frames: list[bytes]) -> list[bytes]:
+def to_append_entries(frames: list[bytes]) -> list[bytes]:
     """Convert a PackedAppend request to zmq-raft's one frame per entry. ``frames`` start with the message type."""
     if frames[0] != constants.PACKED_APPEND:
         return frames
-    head, entries = unpacked(frames)
+    head, entries = unpack_append(frames)
     return head + entries.frames()
 
 
-def forget_requests(log: LogBase, before_seconds: int) -> None:
+def expire_request_ids(log: LogBase, before_seconds: int) -> None:
     """Expire a log's request ids older than ``before_seconds``, without appending entries."""
     index, last = log.request_index, log.last_index
     assert isinstance(index, RequestIndex)
@@ -66,7 +66,7 @@ def read_all(log: LogBase, size_max: int = 1000) -> list[LogEntry]:
     index = log.first_index
     while index <= log.last_index:
         batch = log.read(index, log.last_index, size_max)
-        check((batch.first_index, len(batch) >= 1), (index, True), "first_index of the batch, and that it is not empty")
+        check((batch.first_index, len(batch) >= 1), (index, True), "(batch.first_index, batch is non-empty)")
         entries += batch
         index = batch.last_index + 1
     return entries

@@ -94,7 +94,7 @@ def test_successive_failures(tmp_path: Path) -> None:
         with ZmqRaftSubscriber([*cluster.urls.values()], secret=process_cluster.SECRET, consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")
         put("x" * 20_000)
-        wait_for(lambda: client.request_log_info().waits_for, "the snapshot")
+        wait_for(lambda: client.request_log_info().compaction_waits_for, "the snapshot")
         assert problems("-c", config) == {"consumer behind": []}
         client.forget_consumer("billing")
 
@@ -223,9 +223,9 @@ def test_findings_from_peer_status(tmp_path: Path) -> None:
     for reason, remedies in [
         ("billing and state must read the entries up to 9 first", ["Restart billing and state."]),
         ("the state machine must apply the entries up to 9 first", []),
-        ("the request ids up to entry 9 must expire first, because billing may run zmq-raft", []),
+        ("the request ids up to entry 9 must expire first, because billing might be running zmq-raft", []),
     ]:
-        behind = findings(leader, log={"consumers": consumers, "waits_for": reason})
+        behind = findings(leader, log={"consumers": consumers, "compaction_waits_for": reason})
         assert [each.remedy.partition(" If ")[0] for each in behind if each.kind == "consumer behind"] == remedies
     hanging = [
         peer if peer.id == leader else dataclasses.replace(peer, response=PeerResponse()) for peer in healthy.peers

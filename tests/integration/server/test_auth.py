@@ -262,7 +262,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
     unknown = make_keys(tmp_path / "others") / "writer"
     other_key = Keys(unknown).public
     reasons = {
-        (with_key(peer.url, other_key), unknown): f"uses keys, but keeps closing handshakes for the key {other_key}",
+        (with_key(peer.url, other_key), unknown): f"repeatedly failed the CURVE handshake with server key {other_key}",
         (peer.url, unknown): f"does not accept the key of this process: add its public key, {other_key}",
         (peer.url, None): "accepts only encrypted connections: set keys to the path of a key file",
     }

@@ -152,7 +152,7 @@ def test_defers_compaction_for_zmq_raft_members(settings: Settings, capsys: pyte
         update(client, 10)
         assert peer.compact().result(60.0) == 11
         assert peer.engine.log.first_index == 1
-        wait_for(lambda: client.request_log_info().waits_for, "the reason")
+        wait_for(lambda: client.request_log_info().compaction_waits_for, "the reason")
         assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         assert "1 cannot compact its log yet: the request ids up to entry 11 must expire" in capsys.readouterr().err
         update(client, 10)
@@ -206,7 +206,7 @@ def test_retains_entries_for_consumer(
             peer.install_snapshot().result(60.0)
     with peer_with(settings, Lines()) as peer, client_of(peer) as client:
         # After the restart, the initial reason is that the state machine has not applied the entries yet.
-        wait_for(lambda: "billing" in (client.request_log_info().waits_for or ""), "the reason")
+        wait_for(lambda: "billing" in (client.request_log_info().compaction_waits_for or ""), "the reason")
         assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         shown = capsys.readouterr().err
         assert f"cannot compact its log yet: billing must read the entries up to {last} first" in shown
@@ -239,9 +239,9 @@ def test_lagging_consumer_gets_compacted_error(settings: Settings) -> None:
 
 @pytest.mark.usefixtures("with_zmq_raft")
 def test_rejects_consumers_with_zmq_raft_members(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "_REFUSALS_MAX", 1)
+    monkeypatch.setattr(subscription, "_REJECTIONS_MAX", 1)
     with peer_with(settings, Lines()) as peer, subscriber_of(peer) as subscriber:  # noqa: SIM117
-        with pytest.raises(ConfigUpdateRefusedError, match="2 may run zmq-raft, which does not support consumers"):
+        with pytest.raises(ConfigUpdateRefusedError, match=r"2 might be running zmq-raft, .* support consumers"):
             list(subscriber)
 
 

@@ -123,7 +123,7 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
         writer.wait_for_more()
         members = "123"
 
-        def change_to(ids: str) -> None:
+        def build_joint_config(ids: str) -> None:
             nonlocal members
             new = [peer_id for peer_id in ids if peer_id not in cluster.ids]
             cluster.join(*new)
@@ -134,13 +134,13 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
                 cluster.stop(peer_id)
             members = ids
 
-        change_to("12345")
+        build_joint_config("12345")
         leader_id = client.request_config().leader_id
         assert leader_id is not None
-        change_to(members.replace(leader_id, ""))
+        build_joint_config(members.replace(leader_id, ""))
         assert client.request_config().leader_id != leader_id
         for old, new in zip([peer_id for peer_id in members if peer_id in "123"], "67", strict=True):
-            change_to(members.replace(old, "") + new)
+            build_joint_config(members.replace(old, "") + new)
         assert set(members) == set("4567")
         writer.wait_for_more()
         writer.stop()

@@ -155,7 +155,7 @@ def test_ignores_streams_over_limit() -> None:
 def test_leadership_loss_redirects_streams() -> None:
     server = Server([20_000] * 30)
     server.request(0)
-    (reply,) = server.streams.refuse_all("2")
+    (reply,) = server.streams.reject_all("2")
     assert tuple(reply[:2]) == ROUTE
     assert Protocols.REQUEST_ENTRIES.decode_response(reply[2:])[:2] == (0, "2")
     assert len(server.streams) == 0
@@ -289,7 +289,7 @@ def test_limits_streams_per_connection() -> None:
             server.now += 5.0
             server.streams.expire(server.now)
         else:
-            list(server.streams.refuse_all(None))
+            list(server.streams.reject_all(None))
         server.unread.clear_pending()
         assert len(list(server.raw(0, None, None, routes[100]))) == 5
         list(server.raw(0, 0, None, routes[100]))

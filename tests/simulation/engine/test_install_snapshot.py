@@ -105,9 +105,9 @@ def test_peer_added_again_before_transfer_starts() -> None:
     cluster.run_until(lambda: leader.running._outbound.peers[behind.id].snapshot_at < math.inf)
     cluster.cut = {(leader.id, behind.id), (behind.id, leader.id)}
     cluster.change([leader.id, other.id])
-    assert behind.id in leader.running.raft.leaving
+    assert behind.id in leader.running.raft.departing_peers
     cluster.change("123")
-    assert behind.id not in leader.running.raft.leaving
+    assert behind.id not in leader.running.raft.departing_peers
     cluster.run(1.0)
     cluster.heal()
     check_same(cluster)

@@ -135,8 +135,8 @@ def test_stops_waiting_for_unreachable_removed_peer() -> None:
     removed, rest = others(cluster, leader)
     cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
-    assert list(leader.running.raft.leaving) == [removed.id]
-    cluster.run_until(lambda: not leader.running.raft.leaving, 10.0)
+    assert list(leader.running.raft.departing_peers) == [removed.id]
+    cluster.run_until(lambda: not leader.running.raft.departing_peers, 10.0)
     assert set(leader.running.link_urls) == {rest.id}
 
 
@@ -242,7 +242,7 @@ def test_rejects_invalid_configuration(value: object, error: tuple[str, str]) ->
     assert isinstance(found, dict)
     assert (found["name"], found["message"][: len(error[1])]) == error
     assert leader.members == "123"
-    assert not leader.running.raft.is_changing
+    assert not leader.running.raft.is_reconfiguring
 
 
 def test_rejects_expired_request_id() -> None:
@@ -435,7 +435,9 @@ class TestUnknownSenders:
         cluster.heal()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
-                Raft, "_draw_timeout", lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == isolated.id else 0.3)
+                Raft,
+                "_randomize_timeout",
+                lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == isolated.id else 0.3),
             )
             cluster.run_until(lambda: new.role == "leader", 6.0)
         cluster.run_until(lambda: isolated.members == f"{isolated.id}45")
@@ -622,7 +624,7 @@ class TestRejoining:
             # Until it is admitted, it counts as a failed peer, and a change may be waiting for it.
             cluster.run_until(lambda: removed.running.raft.is_admitted)  # noqa: B023
             cluster.run(1.0)
-            cluster.run_until(lambda: not cluster.leader().running.raft.is_changing)
+            cluster.run_until(lambda: not cluster.leader().running.raft.is_reconfiguring)
             if cluster.leader().members != "".join(all_ids):
                 cluster.change(all_ids)
         cluster.heal()

@@ -604,13 +604,13 @@ def test_joint_configuration_requires_both_majorities(others: str, enough: bool)
 def test_final_configuration_follows_joint_commit() -> None:
     leader = make_leader()
     propose(leader, JOINT)
-    assert (leader.is_changing, leader.needs_final_configuration) == (True, False)
+    assert (leader.is_reconfiguring, leader.needs_final_configuration) == (True, False)
     replicate(leader, make_raft(own_id="2"), make_raft(own_id="4"))
-    assert (leader.is_changing, leader.needs_final_configuration) == (True, True)
+    assert (leader.is_reconfiguring, leader.needs_final_configuration) == (True, True)
     propose(leader, JOINT.final)
-    assert (leader.is_changing, leader.needs_final_configuration) == (True, False)
+    assert (leader.is_reconfiguring, leader.needs_final_configuration) == (True, False)
     replicate(leader, make_raft(own_id="5"))
-    assert (leader.is_changing, leader.needs_final_configuration) == (False, False)
+    assert (leader.is_reconfiguring, leader.needs_final_configuration) == (False, False)
 
 
 def test_removed_leader_stays_until_final_commit() -> None:

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, fill, forget_requests, make_entry, open_log, ranges, read_all
+from support.logs import batch_of, expire_request_ids, fill, make_entry, open_log, ranges, read_all
 from support.zmq_raft_files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
@@ -94,7 +94,7 @@ def test_random_compactions(logs: Logs, seed: int) -> None:
             compact(log, snapshot)
         elif kind < 0.8:
             expired = max(expired, random.randint(0, log.last_index))
-            forget_requests(log, START + expired + 1)
+            expire_request_ids(log, START + expired + 1)
             if (remove := log.begin_prune(random.randint(0, 2))) is not None:
                 remove()
         elif kind < 0.9:
@@ -191,7 +191,7 @@ def test_prunes_only_after_request_ids_expire() -> None:
     assert ranges(log) == all_files
     compact(log, 30, context=SnapshotContext.unknown(START + 30))
     assert log.begin_prune() is None
-    forget_requests(log, START + 16)
+    expire_request_ids(log, START + 16)
     assert log.prune_index == 15
     assert log.begin_prune(2) is None
     paths = [path for path, *_ in log.index_files()]
@@ -200,7 +200,7 @@ def test_prunes_only_after_request_ids_expire() -> None:
     assert remove is not None
     remove()
     assert ranges(log) == all_files[1:]
-    forget_requests(log, START + 1000)
+    expire_request_ids(log, START + 1000)
     remove = log.begin_prune()
     assert remove is not None
     remove()
@@ -211,7 +211,7 @@ def test_prunes_only_after_request_ids_expire() -> None:
     assert (ranges(log), log.first_index, log.capacity) == (all_files[3:], 31, 8)
     # The newest file always stays.
     compact(log, 40)
-    forget_requests(log, START + 1000)
+    expire_request_ids(log, START + 1000)
     assert log.removable_files() == [path for path, *_ in log.index_files()[:-1]]
     log.close()
 
@@ -221,7 +221,7 @@ def test_interrupted_prune_leaves_no_gap() -> None:
     log = open_log(disk)
     fill(log, 40)
     compact(log, 30)
-    forget_requests(log, START + 1000)
+    expire_request_ids(log, START + 1000)
     remove = log.begin_prune()
     assert remove is not None
     disk.fail_at = len(disk.events) + 2

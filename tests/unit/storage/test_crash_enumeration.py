@@ -27,7 +27,7 @@ from support.crash_scenarios import (
     snapshot_data,
 )
 from support.crashes import Crashes, Scenario
-from support.logs import LogOracle, forget_requests, read_all
+from support.logs import LogOracle, expire_request_ids, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence
@@ -237,7 +237,7 @@ def compaction_scenario() -> Scenario:
         log.sync()
         oracle.durable = [*oracle.durable[: log.snapshot.index], *read_all(log)]
         compact(log, oracle, 18)
-        forget_requests(log, 1_700_000_000 + 19)
+        expire_request_ids(log, 1_700_000_000 + 19)
         for remove in (log.begin_prune(1), log.begin_prune()):
             assert remove is not None
             remove()
@@ -264,7 +264,7 @@ def compaction_scenario() -> Scenario:
             pending.close()
         if index < 18:
             compact(log, oracle, 18)
-        forget_requests(log, 1_700_000_000 + 19)
+        expire_request_ids(log, 1_700_000_000 + 19)
         if (remove := log.begin_prune()) is not None:
             remove()
         assert log.index_files()[0][1] == 16

@@ -96,7 +96,7 @@ def inspect(path: str, as_json: bool) -> int:
             ]
             for record in files
         ]
-        output.table(["file", "state", *_COLUMNS], rows, numbers_from=2)
+        output.table(["file", "state", *_COLUMNS], rows, right_align_from=2)
     return int(any("error" in record for record in files))
 
 

@@ -219,7 +219,7 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
             continue
         awaited = admission["waitingFor"]
         if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
-            continue  # Members refuse an unknown key, so this peer's view is misleading. See `_non_members`.
+            continue  # Members reject an unknown key, so this peer's view is misleading. See `_non_members`.
         down = set(awaited) - {other.id for other in cluster.reachable}
         if not awaited:
             remedy = "It can vote once it has caught up with a leader. Do not replace another peer until then."
@@ -589,7 +589,7 @@ def _consumers(cluster: Cluster) -> Iterator[Finding]:
     if cluster.leader is None:
         return
     _, log = cluster.leader
-    waiting = _BLOCKED_BY_CONSUMERS.search(log.waits_for or "")
+    waiting = _BLOCKED_BY_CONSUMERS.search(log.compaction_waits_for or "")
     behind = {name: index for name, index in log.consumers.items() if waiting and index < int(waiting[1])}
     if behind:
         yield Finding(

@@ -31,7 +31,7 @@ _PROBE_TIMEOUT_S = IdleTimeout(1.0)
 def member() -> None:
     """List and change the members of a cluster.
 
-    A change is refused if it would leave the cluster without an available quorum. Commands return once the change is
+    A change is rejected if it would leave the cluster without an available quorum. Commands return once the change is
     committed and the new members have a leader.
     """
 

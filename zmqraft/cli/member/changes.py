@@ -1,6 +1,6 @@
 """Parsing and validation of membership changes, without I/O.
 
-Changes that the leader would refuse, and obvious mistakes, are rejected early, with a message that names the peer.
+Changes that the leader would reject, and obvious mistakes, are caught early, with a message that names the peer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LEADS_OTHER_CLUSTER = "leads another cluster"
 
 @dataclass(frozen=True)
 class MemberChange:
-    """The members before and after a change. Raises ConfigurationError if the leader would refuse the change."""
+    """The members before and after a change. Raises ConfigurationError if the leader would reject the change."""
 
     before: Peers
     after: Peers

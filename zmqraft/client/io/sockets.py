@@ -60,10 +60,10 @@ class ZmqSocketBase(Connection):
         messages = self.receive_many(1)
         return messages[0] if messages else None
 
-    def receive_with_entries(self, head_count: int) -> tuple[list[bytes], EntryBatch | None] | None:
-        """Return the next message as its first ``head_count`` frames and a batch of entries, or None."""
+    def receive_with_entries(self, header_frames: int) -> tuple[list[bytes], EntryBatch | None] | None:
+        """Return the next message as its first ``header_frames`` frames and a batch of entries, or None."""
         self._check_open()
-        messages = [] if self.socket is None else receive_with_entries(self.socket, head_count, 1)
+        messages = [] if self.socket is None else receive_with_entries(self.socket, header_frames, 1)
         return messages[0] if messages else None
 
     def receive_many(self, count_max: int) -> list[list[bytes]]:

@@ -80,8 +80,8 @@ class LogInfo:
         prune_index: The index up to which request ids have expired. Compacting up to the smaller of this and
             ``commit_index`` loses no request id that is still needed for deduplication.
         consumers: The last processed index of each named consumer; see `ZmqRaftSubscriber`.
-        waits_for: What blocks log compaction, as human-readable text. None if nothing does, or if the peer runs
-            zmq-raft.
+        compaction_waits_for: What blocks log compaction, as human-readable text. None if nothing does, or if the peer
+            runs zmq-raft.
     """
 
     is_leader: bool
@@ -94,7 +94,7 @@ class LogInfo:
     snapshot_size: int
     prune_index: int
     consumers: dict[str, int] = field(default_factory=dict)
-    waits_for: str | None = None
+    compaction_waits_for: str | None = None
 
 
 @dataclass(slots=True)

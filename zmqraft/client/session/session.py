@@ -266,7 +266,7 @@ class ClientSession:
         """
         if not request.live:
             return False
-        self._note_missing_reply(request)
+        self._record_missing_reply(request)
         self._remove(request)
         return True
 
@@ -417,7 +417,7 @@ class ClientSession:
             if (deadline := self._extended_deadline(request)) > now:
                 self._deadlines.add(request, deadline)
                 continue
-            self._note_missing_reply(request)
+            self._record_missing_reply(request)
             problem = self.problem
             if problem is None and self._phase in (_Phase.PROBING, _Phase.PAUSED):
                 problem = self._peers.explain()
@@ -578,7 +578,7 @@ class ClientSession:
         self._waiting.pop(request.id, None)
         request.on_remove(self)
 
-    def _note_missing_reply(self, request: Request) -> None:
+    def _record_missing_reply(self, request: Request) -> None:
         """Schedule a probe if a request is abandoned while its reply is outstanding.
 
         If every request were abandoned before the RPC timeout, the session would otherwise never detect a dead peer.

@@ -37,8 +37,8 @@ _QUERY_TIMEOUT_FACTOR = 5
 
 #: Interval between a consumer's progress reports, in seconds. Each report costs a log entry and a few disk writes.
 _REPORT_INTERVAL_S = 10.0
-#: Number of consecutive refused reports after which the subscriber fails.
-_REFUSALS_MAX = 30
+#: Number of consecutive rejected reports after which the subscriber fails.
+_REJECTIONS_MAX = 30
 
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
@@ -214,7 +214,7 @@ class Subscription(Feed):
         self._stored_index = self._reported_index = -1
         self._report: _Outcome | None = None
         self._report_at = -math.inf
-        self._refusals = 0
+        self._rejections = 0
         self._has_ended = False
         # Whether the cluster's last applied index is known.
         self._has_last_index = False
@@ -311,12 +311,12 @@ class Subscription(Feed):
         if report is not None and report.done:
             self._report = None
             if report.error is None:
-                self._stored_index, self._refusals = self._reported_index, 0
+                self._stored_index, self._rejections = self._reported_index, 0
             else:
-                # A new leader refuses until it has verified that no member runs zmq-raft, so retry.
-                self._refusals += isinstance(report.error, (AccessDeniedError, ConfigUpdateRefusedError))
+                # A new leader rejects reports until it has verified that no member runs zmq-raft, so retry.
+                self._rejections += isinstance(report.error, (AccessDeniedError, ConfigUpdateRefusedError))
                 self._report_at = now + self._retry_delay_s
-                if self._refusals > _REFUSALS_MAX:
+                if self._rejections > _REJECTIONS_MAX:
                     self._end(report.error)
         if self._report is None and self.done_index != self._stored_index and now >= self._report_at:
             self._report, self._reported_index = _Outcome(), self.done_index

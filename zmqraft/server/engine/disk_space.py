@@ -85,7 +85,7 @@ class DiskMonitor:
         if peer_id in self._raft.configuration:
             self._low_until[peer_id] = now + _NOTICE_TTL
 
-    def refusal(self, now: float) -> str | None:
+    def rejection_reason(self, now: float) -> str | None:
         """Return why the leader must reject updates, or None if both it and a quorum have enough space."""
         if now < self._grace_period_end:
             return None

@@ -84,7 +84,7 @@ class Changes(NamedTuple):
     links: bool
 
 
-def _zmqraft_members(context: SnapshotContext) -> Collection[str]:
+def _members_with_extensions(context: SnapshotContext) -> Collection[str]:
     if not context.is_zmqraft or context.peers is None:
         return ()
     return ClusterConfiguration.from_value(context.peers).urls
@@ -104,7 +104,7 @@ class Engine:
         now: The current time.
         random: The source of all randomness.
         run_id: A random id of this process, by which other peers detect two processes with the same data.
-        on_message: Handler for message types that the engine does not know.
+        on_message: Handler for message types that the engine does not handle.
         limits: Internal limits, which tests lower.
 
     Raises:
@@ -168,7 +168,7 @@ class Engine:
         self._promotion = Promotion(raft, settings, identities, poller)
         self._disk = DiskMonitor(raft, log, settings)
         sync_timeout = settings.election_timeout_max / 1000
-        self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.refuse_updates)
+        self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.reject_updates)
         self.fast_path = FastPath(raft, settings, limits, clients, self._outbound, poller)
         self.transfer = LeadershipTransfer(raft, settings, clients, self._outbound, self.fast_path)
 
@@ -177,7 +177,7 @@ class Engine:
         # An installed snapshot that the state machine has yet to restore.
         self._restore: SnapshotBase | None = None
         # Members that ran zmqraft when the snapshot was taken. After a restart, they may be unreachable.
-        self._snapshot_members = _zmqraft_members(log.snapshot.context)
+        self._snapshot_members = _members_with_extensions(log.snapshot.context)
         # Whether everything that the queued replies acknowledge is durable.
         self._is_synced = False
         # The role, term and election phase to which in-flight requests belong; see `_after_step`.
@@ -223,7 +223,7 @@ class Engine:
         return [*(configuration.old or ()), *configuration.peers, *self._outbound.reported_members(now)]
 
     def zmq_raft_members(self) -> list[str]:
-        """Return the members that may run zmq-raft, and keep probing them for their capabilities.
+        """Return the members that might be running zmq-raft, and keep probing them for their capabilities.
 
         Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
         """
@@ -257,7 +257,7 @@ class Engine:
             "lastApplied": clients.last_applied,
             **log_status(self.log),
             "updatesPending": clients.waiting_count,
-            "updatesRefused": dict(clients.refused),
+            "updatesRefused": dict(clients.rejected),
             "reads": clients.read_count,
             "dropped": dict(self.dropped),
             "compactionWaitsFor": clients.compaction_waits_for,
@@ -372,8 +372,8 @@ class Engine:
                 response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
                 self._clients.replies.append([identity, message_id, *response])
         elif message_type == constants.BOOTSTRAP:
-            refusal = self.admission.override(now)
-            response = Protocols.BOOTSTRAP.encode_response(refusal is None, refusal)
+            reason = self.admission.override(now)
+            response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)
             self._clients.replies.append([identity, message_id, *response])
         elif message_type == constants.DISK_NOTICE:
             self._disk.receive_notice(frames[2:], now)
@@ -495,7 +495,7 @@ class Engine:
         self.writer.abandon_sync()
         if role is Role.CANDIDATE and not raft.in_pre_vote:
             self.counters.elections += 1
-            logger.info("%s: starting an election in term %d: %s", raft.id, term, raft.reason)
+            logger.info("%s: starting an election in term %d: %s", raft.id, term, raft.leader_change_reason)
         if role is Role.LEARNER and old_role is not Role.LEARNER:
             logger.warning("%s: this peer was removed from the cluster: stop it, or add it again", raft.id)
         self._outbound.on_role_change(was_leader=old_role is Role.LEADER)
@@ -530,7 +530,7 @@ class Engine:
         return actions
 
     def _begin_full_iteration(self, now: float) -> list[LinkAction]:
-        if self.raft.is_leader and (self._disk.is_low or self._clients.refusal is not None):
+        if self.raft.is_leader and (self._disk.is_low or self._clients.rejection_reason is not None):
             self._handle_low_disk(now)
         self.writer.store_vote(self.admission.record)
         self.writer.write()
@@ -560,10 +560,10 @@ class Engine:
     def _handle_low_disk(self, now: float) -> None:
         """Transfer leadership to a peer with free disk space, or reject updates if there is none."""
         has_successor = self.transfer.transfer_on_low_disk(self._disk.successors(now), now)
-        refusal = None if has_successor else self._disk.refusal(now)
-        if (refusal is None) != (self._clients.refusal is None):
-            logger.warning("%s: %s", self.settings.id, refusal or "accepting updates again")
-        self._clients.refusal = refusal
+        reason = None if has_successor else self._disk.rejection_reason(now)
+        if (reason is None) != (self._clients.rejection_reason is None):
+            logger.warning("%s: %s", self.settings.id, reason or "accepting updates again")
+        self._clients.rejection_reason = reason
 
     def _handle_clock_jump(self, now: float) -> None:
         """Accept a persistent jump of the wall clock. A leader also transfers leadership, as its clock is suspect."""
@@ -605,7 +605,7 @@ class Engine:
         if self.raft.needs_final_configuration:
             configuration = self.raft.configuration.final
         elif updates.pending is not None:
-            return None if self._clients.is_holding else updates.take(self._promotion.may_begin, now)
+            return None if self._clients.is_holding else updates.take(self._promotion.can_start_change, now)
         elif self.transfer.attempt is None and (promotion := self._promotion.next_change(now)) is not None:
             configuration = promotion
         else:
@@ -706,7 +706,7 @@ class Engine:
         polled.pop(raft.id, None)
         # A learner's configuration may be so stale that only the peers discovered during catch-up still exist.
         learned = self._catch_up.learned_urls if raft.role is Role.LEARNER else {}
-        sources = (raft.configuration, len(raft.leaving), learned, polled)
+        sources = (raft.configuration, len(raft.departing_peers), learned, polled)
         if sources == self._link_sources:
             return
         self._link_sources, self._polled = sources, polled
@@ -829,7 +829,7 @@ class Engine:
             configuration = (context.peers_index, ClusterConfiguration.from_value(context.peers))
         self.raft.on_snapshot_installed(snapshot.index, snapshot.term, configuration)
         logger.info("%s: installed the leader's snapshot up to entry %d", self.settings.id, snapshot.index)
-        self._snapshot_members = _zmqraft_members(context)
+        self._snapshot_members = _members_with_extensions(context)
         self._clients.on_snapshot_installed()
         self.submitted_index = snapshot.index
         self._restore = snapshot

@@ -71,13 +71,13 @@ class FastPath:
         """At the end of a full iteration, enable the fast path until the next timer, if the cluster is stable."""
         raft, clients = self._raft, self._clients
         if (
-            clients.refusal is not None
+            clients.rejection_reason is not None
             or clients.config_updates.deadline < math.inf
             or raft.role is Role.LEARNER
             or (raft.role is Role.CANDIDATE and self._has_keys)
             or not raft.is_configuration_known
             or (raft.leader_id is not None and raft.leader_id not in raft.configuration)
-            or (raft.is_leader and (raft.is_changing or raft.is_removed or raft.leaving))
+            or (raft.is_leader and (raft.is_reconfiguring or raft.is_removed or raft.departing_peers))
             or (self._poller.reports and not raft.has_committed_in_term)  # A promotion may follow the first commit.
         ):
             self.suspend()
@@ -120,5 +120,5 @@ class FastPath:
         wake-up per response.
         """
         if self._is_idle_leader(now) and self._outbound.awaits_heartbeats_only(now):
-            return self._raft.heartbeat_after(now)
+            return self._raft.heartbeat_deadline(now)
         return -math.inf

@@ -159,7 +159,7 @@ class LogWriter:
 
     def finish_sync(self, sync: BackgroundSync, now: float) -> None:
         """Record a completed background sync. It counts only if this peer has been the leader throughout."""
-        self._raft.note_write(now - sync.started_at, now)
+        self._raft.record_write(now - sync.started_at, now)
         if sync is self.running_sync:
             self.running_sync = None
             self._raft.log_synced(sync.last_index)

@@ -98,7 +98,7 @@ class HostLoop:
             self.deadline = min(engine.next_deadline(now), self._host_deadline)
             return False
         if now > self.deadline + _STALL_THRESHOLD:
-            engine.raft.note_stall(now)
+            engine.raft.record_stall(now)
         if actions := engine.begin_iteration(now, host.wall_seconds()):
             host.send(actions)
         return True
@@ -109,7 +109,7 @@ class HostLoop:
         synced_index, sync_start = raft.synced_index, host.now()
         if sync_start > self._started_at + _STALL_THRESHOLD and not raft.is_leader:
             # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
-            raft.note_write(sync_start - self._started_at, sync_start)
+            raft.record_write(sync_start - self._started_at, sync_start)
         actions = engine.finish_iteration(sync_start)
         sync_end = host.now()
         if (sync := engine.writer.take_sync()) is not None:
@@ -120,7 +120,7 @@ class HostLoop:
             host.reply(engine.take_replies())
         if raft.synced_index > synced_index:
             engine.counters.sync_seconds.add(sync_end - sync_start)
-            raft.note_write(sync_end - self._started_at, sync_end)
+            raft.record_write(sync_end - self._started_at, sync_end)
         engine.counters.record_commit(raft.commit_index, sync_end)
         if (changes := engine.take_changes()) is not None:
             if changes.leader:
@@ -149,7 +149,7 @@ class HostLoop:
     def _report_leader(self, now: float, wall_seconds: float) -> None:
         """Count and log a leader change."""
         raft = self._engine.raft
-        leader_id, term, reason = raft.leader_id, raft.current_term, raft.reason
+        leader_id, term, reason = raft.leader_id, raft.current_term, raft.leader_change_reason
         if leader_id != raft.known_leader_id:
             return  # A learner's leader hint has no term.
         self._engine.counters.record_leader_change(leader_id, term, reason, now, wall_seconds)

@@ -14,7 +14,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.clients.config_updates import ChangeRefusedError, change_to
+from zmqraft.server.engine.clients.config_updates import ChangeRejectedError, build_joint_config
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, Report
 
@@ -74,22 +74,23 @@ class Promotion:
     def next_change(self, now: float) -> ClusterConfiguration | None:
         """Return the joint configuration that adds the listed learners that have caught up, or None."""
         raft = self._raft
-        if not self._poller.reports or raft.is_changing or raft.is_removed or not raft.has_committed_in_term:
+        if not self._poller.reports or raft.is_reconfiguring or raft.is_removed or not raft.has_committed_in_term:
             return None
         ready = {id for id, report in self._poller.recent(now).items() if _is_ready(id, report)}
         change = None
         for peer_id, url in self._listed_non_members().items():
             if peer_id in ready:
                 # The list may conflict with the configuration, for example by reusing a member's URL for a new id.
-                with contextlib.suppress(ChangeRefusedError):
-                    change = change_to(raft.configuration, [*(change or raft.configuration).peers, (peer_id, url)])
+                peers = [*(change or raft.configuration).peers, (peer_id, url)]
+                with contextlib.suppress(ChangeRejectedError):
+                    change = build_joint_config(raft.configuration, peers)
         return change
 
-    def may_begin(self, change: ClusterConfiguration, now: float) -> bool:
+    def can_start_change(self, change: ClusterConfiguration, now: float) -> bool:
         """Return whether an operator's change may be proposed now.
 
         Raises:
-            ChangeRefusedError: A quorum would need peers that are not admitted and are making no progress.
+            ChangeRejectedError: A quorum would need peers that are not admitted and are making no progress.
         """
         raft, reports = self._raft, self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
@@ -108,7 +109,7 @@ class Promotion:
             return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
         if now < self._progress_at + _TIMEOUT:
             return False
-        raise ChangeRefusedError(
+        raise ChangeRejectedError(
             "Error",
             f"a quorum would need {', '.join(sorted(missing))}, which is unreachable or not admitted; "
             "start new peers and remove dead members first",

@@ -152,7 +152,7 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         # find each other only through this list: updating the stored configuration would require a leader.
         address = split_key(own.url)[0]
         logger.warning(
-            "%s starts at %s, as in its configuration file, but its stored address is %s. If it has moved, update the "
+            "%s: configured address %s differs from stored address %s. If the peer has moved, update the "
             "cluster: zmqraft member update -c FILE. If the file is outdated, correct it, and restart the peer",
             own.id,
             address,

@@ -259,7 +259,7 @@ class Compactor:
             return f"{' and '.join(lagging)} must read the entries up to {index} first"
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
-            return f"the request ids up to entry {index} must expire first, because {names} may run zmq-raft"
+            return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
         return None
 
     def _lagging_consumers(self, index: int) -> list[str]:

@@ -756,7 +756,7 @@ class _PeerThread:
         if changes.leader or changes.configuration or changes.links:
             self.local_updates.on_cluster_change(raft.known_leader_id, self._settings.link_urls(self.engine.known_urls))
         if changes.leader:
-            self._peer.emit("leader", raft.known_leader_id, raft.reason)
+            self._peer.emit("leader", raft.known_leader_id, raft.leader_change_reason)
         if changes.links or changes.role:
             self._sockets.update_links()
         if changes.configuration or changes.links:

@@ -12,7 +12,7 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.fs.failure import FailStop
 from zmqraft.storage.request_index import RequestIndex
-from zmqraft.storage.snapshot.context import check_receivable
+from zmqraft.storage.snapshot.context import validate_incoming
 
 
 class TermRuns:
@@ -179,7 +179,7 @@ class IndexedLog(FailStop, LogBase):
             )
 
     def begin_receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
-        check_receivable(self._snapshot, index, term, size, context)
+        validate_incoming(self._snapshot, index, term, size, context)
         if self._receiver is not None:
             self._receiver.abort()
         self._receiver = self._receive(index, term, size, context)
@@ -195,6 +195,6 @@ class IndexedLog(FailStop, LogBase):
             raise ValueError(f"{snapshot!r} is not the snapshot that was received last")
         if snapshot.index <= self._snapshot.index:
             raise ValueError(
-                f"the snapshot (index {snapshot.index}) is not newer than that of the log (index "
+                f"the snapshot (index {snapshot.index}) is not newer than the current snapshot (index "
                 f"{self._snapshot.index})"
             )

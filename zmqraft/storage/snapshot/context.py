@@ -1,12 +1,11 @@
-"""The snapshot context: the configuration and request ids, stored in segments that zmq-raft skips.
+"""The snapshot context: metadata (the configuration and request ids) stored in segments that zmq-raft skips.
 
 On disk, between CRCS and DATA (docs/protocol.md, "Context segments"; integers are little-endian)::
 
     CONF  MessagePack map: index (of the CONFIG entry, 0 for none), peers (as in CONFIG entries), ours (true if no
           member ran zmq-raft)
     REQS  version 1 (4 bytes); the expiry watermark (latest expired id timestamp) in seconds since the epoch (8 bytes);
-    then, in log
-          order up to the snapshot's index, each retained id (12 bytes) and its log index (8 bytes)
+          then, in log order up to the snapshot's index, each retained id (12 bytes) and its log index (8 bytes)
 
 CONF is omitted if the configuration is unknown, and REQS is omitted if it would be empty. zmq-raft snapshots have
 neither.
@@ -37,14 +36,14 @@ _SEGMENT_HEAD: Final = struct.Struct("<4sI")
 _REQS_HEAD: Final = struct.Struct("<IQ")
 
 
-def check_receivable(current: SnapshotBase, index: int, term: int, size: int, context: SnapshotContext) -> None:
-    """Validate the metadata of an incoming snapshot, rejecting anything that would be corruption on disk.
+def validate_incoming(current: SnapshotBase, index: int, term: int, size: int, context: SnapshotContext) -> None:
+    """Validate the metadata of an incoming snapshot, rejecting anything that would read back as corrupt.
 
     Raises:
         ValueError: The metadata is invalid, or the snapshot does not supersede ``current``.
     """
     if not current.index < index <= INTEGER_MAX:
-        raise ValueError(f"the snapshot (index {index}) is not newer than that of the log (index {current.index})")
+        raise ValueError(f"the snapshot (index {index}) is not newer than the current snapshot (index {current.index})")
     if not current.term <= term <= INTEGER_MAX:
         raise ValueError(f"the snapshot has term {term}, but the current snapshot has term {current.term}")
     if not 0 <= size <= INTEGER_MAX:
@@ -81,9 +80,7 @@ def parse_context(data: bytes) -> SnapshotContext:
         token, length = _SEGMENT_HEAD.unpack(data[offset : offset + _SEGMENT_HEAD.size].ljust(_SEGMENT_HEAD.size))
         offset += _SEGMENT_HEAD.size
         if offset + length > len(data):
-            raise RemoteProtocolError(
-                f"the context ends at {len(data)}, within a segment that ends at {offset + length}"
-            )
+            raise RemoteProtocolError(f"truncated context segment: need {offset + length} bytes, got {len(data)}")
         segments.setdefault(token, Segment(offset, length))
         offset += length + -length % 4
     try:

@@ -16,7 +16,7 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.testing.contracts.base import check, check_raises
-from zmqraft.testing.entries import batch_of, forget_requests, make_entry, random_entry, read_all, request_id_at
+from zmqraft.testing.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 
 _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 
@@ -317,7 +317,7 @@ class LogContract(ABC):
         log.sync()
         _compact_log(log, 50, b"state")
         for expired in (20, 60):
-            forget_requests(log, int.from_bytes(entries[expired - 1].request_id[:4], "big") + 1)
+            expire_request_ids(log, int.from_bytes(entries[expired - 1].request_id[:4], "big") + 1)
             remove = log.begin_prune()
             if remove is not None:
                 remove()
@@ -468,7 +468,7 @@ class LogContract(ABC):
         log.append(batch_of(*entries))
         log.sync()
         _compact_log(log, 40, b"state")
-        forget_requests(log, 1_700_000_000 + 61)
+        expire_request_ids(log, 1_700_000_000 + 61)
         remove = log.begin_prune()
         stale = log.begin_snapshot(50, SnapshotContext())([b"state at 50"])
         activate = log.begin_compaction(stale)

@@ -223,7 +223,7 @@ class Applications:
         # The latest lease of each process, which outlives a killed process.
         self._leases: dict[str, Lease] = {}
         # The index at which all members had version 2, and the first index that version 1 could not apply.
-        self._upgraded_at = self._refused_at = math.inf
+        self._upgraded_at = self._rejected_at = math.inf
         self._has_corrupted = False
         self._is_finished = False
         self._numbers = itertools.count(1)
@@ -425,7 +425,7 @@ class Applications:
                 return  # with only two members left, the correct replica may be the one that fails
             if node.module is _NEW:
                 raise Violation("replica", f"after entry {index}, the objects of {replica.id} fail: {node.failure}")
-            self._refused_at = min(self._refused_at, last_index)
+            self._rejected_at = min(self._rejected_at, last_index)
             return
         if index % _COMPARE_INTERVAL:
             return
@@ -472,10 +472,10 @@ class Applications:
         self._wait(lambda: len({node.replica.index for node in nodes}) == 1, "the same state everywhere")
         for node in nodes:
             self._check_ledger(node)
-        if self._refused_at < self._upgraded_at:
+        if self._rejected_at < self._upgraded_at:
             raise Violation(
                 "replicas",
-                f"version 1 fails at entry {self._refused_at}, although the members agreed "
+                f"version 1 fails at entry {self._rejected_at}, although the members agreed "
                 f"on version 2 only at {self._upgraded_at}",
             )
 

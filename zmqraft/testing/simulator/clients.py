@@ -41,7 +41,7 @@ class _Pending:
     #: For a read: the minimum valid result, which is the highest index acknowledged before the read began.
     acknowledged_until: int = 0
     #: Whether the log had no request ids yet when this request was first sent.
-    may_be_refused: bool = False
+    may_be_rejected: bool = False
     #: The updates in a batched message.
     updates: list[_Pending] = field(default_factory=list)
 
@@ -64,7 +64,7 @@ class SimulatedClient:
         history: An `Operation` for every update sent.
         acknowledged: The request id, frames and log index of every acknowledged update.
         reads: The number of completed reads.
-        refused: The number of permanently rejected updates.
+        rejected: The number of permanently rejected updates.
         changes: The number of completed membership changes.
     """
 
@@ -85,7 +85,7 @@ class SimulatedClient:
         self.history: list[Operation] = []
         self.acknowledged: list[tuple[bytes, list[bytes], int]] = []
         self.reads = 0
-        self.refused = 0
+        self.rejected = 0
         self.changes = 0
         self.stopped = False
         self._cluster = cluster
@@ -216,7 +216,7 @@ class SimulatedClient:
     # --- sending and receiving ----------------------------------------------------------------------------------------
 
     def _send_new(self, pending: _Pending) -> None:
-        pending.may_be_refused = not self._cluster.invariants.indexes
+        pending.may_be_rejected = not self._cluster.invariants.indexes
         self._pending[pending.message_id] = pending
         self._send(pending)
 
@@ -282,7 +282,7 @@ class SimulatedClient:
         if not ok and result is ABSENT and pending.updates:
             del self._pending[pending.message_id]
             for update in pending.updates:
-                update.may_be_refused = pending.may_be_refused
+                update.may_be_rejected = pending.may_be_rejected
                 self._pending[update.message_id] = update
                 self._send(update)
         elif not ok and result is ABSENT:
@@ -290,8 +290,8 @@ class SimulatedClient:
             # id, if an application with a skewed clock wrote to the log, or if the leader installed a snapshot without
             # request ids.
             del self._pending[pending.message_id]
-            self.refused += 1
-            is_legitimate = pending.may_be_refused or self._cluster.has_skewed_request_ids
+            self.rejected += 1
+            is_legitimate = pending.may_be_rejected or self._cluster.has_skewed_request_ids
             if not is_legitimate and self._cluster.peers[peer_id].log.requests_expired_until <= 1:
                 raise Violation(
                     "refused", f"{peer_id} rejects update {pending.message_id.hex()} with a valid timestamp"

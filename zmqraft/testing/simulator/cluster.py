@@ -19,7 +19,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.testing.entries import with_single_entries
+from zmqraft.testing.entries import to_append_entries
 from zmqraft.testing.simulator.disk import PowerCut
 from zmqraft.testing.simulator.environment import Environment, Violation
 from zmqraft.testing.simulator.invariants import UNCOMMITTED_MAX, Invariants
@@ -358,7 +358,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         elif frames[2] in (constants.APPEND_ENTRIES, constants.PACKED_APPEND, constants.REQUEST_VOTE):
             requests = self._requests[target]
             key = frames[0], frames[1]
-            requests[key] = (with_single_entries(frames[2:]), key in requests)
+            requests[key] = (to_append_entries(frames[2:]), key in requests)
             if len(requests) > _REQUESTS_KEPT:
                 del requests[next(iter(requests))]
         elif frames[2] == constants.CONFIG_UPDATE:

@@ -194,7 +194,7 @@ class SimulatedDisk(FileSystem):
         self.changes = 0
         #: The number of injected errors.
         self.failed_syncs = 0
-        self.refused_writes = 0
+        self.rejected_writes = 0
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class SimulatedDisk(FileSystem):
 
     def _grow(self, path: str = "") -> None:
         if self.is_full:
-            self.refused_writes += 1
+            self.rejected_writes += 1
             raise OSError(errno.ENOSPC, "No space left on device", path or None)
 
     def _sync(self, path: str) -> bool:

@@ -79,11 +79,11 @@ def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -
     random = Random(f"{seed} faults")
     possible = KINDS | APPLICATION_KINDS if with_applications else KINDS
     kinds = [kind for kind in possible if random.random() < possible[kind][0]] or [random.choice(list(possible))]
-    faults = [fault for kind in kinds for fault in _draw_kind(kind, possible[kind], random, seconds)]
+    faults = [fault for kind in kinds for fault in _plan_kind(kind, possible[kind], random, seconds)]
     return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.number))
 
 
-def _draw_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> list[Fault]:
+def _plan_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> list[Fault]:
     _, longest, low, high, count_max = limits
     faults = []
     for _ in range(random.randint(1, count_max)):

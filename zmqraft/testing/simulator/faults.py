@@ -347,7 +347,7 @@ class Faults:
 
     def _is_injected_failure(self, peer: SimulatedPeer, failure: BaseException) -> bool:
         """Return whether a disk error injected since the last call explains the failure."""
-        failures = peer.disk.failed_syncs + peer.disk.refused_writes
+        failures = peer.disk.failed_syncs + peer.disk.rejected_writes
         has_increased = failures > self._failures.get(peer.id, 0)
         self._failures[peer.id] = failures
         return has_increased and isinstance(failure, StorageError)
@@ -490,7 +490,7 @@ class Faults:
 
     def _full_disk(self, fault: Fault, random: Random) -> None:
         peers = self._cluster.peers.values()
-        before = sum(peer.disk.refused_writes for peer in peers)
+        before = sum(peer.disk.rejected_writes for peer in peers)
 
         def end() -> None:
             for peer in peers:
@@ -506,7 +506,7 @@ class Faults:
                 peer.disk.is_full = True
             is_retry = True
 
-        self._sustain(fault, begin, end, lambda: sum(peer.disk.refused_writes for peer in peers) > before)
+        self._sustain(fault, begin, end, lambda: sum(peer.disk.rejected_writes for peer in peers) > before)
 
     def _low_disk_space(self, fault: Fault, random: Random) -> None:
         """Report low free space on some disks. The leader must transfer leadership or reject updates."""
@@ -596,7 +596,7 @@ class Faults:
         cluster, leader = self._cluster, self._cluster.leader()
         if (
             leader is None
-            or leader.running.raft.is_changing
+            or leader.running.raft.is_reconfiguring
             or not self._operator().is_idle
             or not self._all_are_admitted
         ):
@@ -667,9 +667,9 @@ class Faults:
         victim = cluster.peers[random.choice(cluster.ids)]
         rest = [peer.id for peer in cluster.peers.values() if peer is not victim]
         configs = cluster.invariants.configurations.values()
-        is_changing = self.operator is not None and not self.operator.is_idle
+        is_reconfiguring = self.operator is not None and not self.operator.is_idle
         if (
-            not is_changing
+            not is_reconfiguring
             and self._all_are_admitted
             and not self.delivered["peer list change"]
             and all(is_quorum(rest, configuration.voters) for configuration in configs)

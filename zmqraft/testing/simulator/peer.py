@@ -524,7 +524,7 @@ class SimulatedPeer:
         if changes.leader or changes.configuration or changes.links:
             self.local_updates.on_cluster_change(raft.known_leader_id, self.running.known_urls)
         if changes.leader:
-            self._link.emit("leader", raft.known_leader_id, raft.reason)
+            self._link.emit("leader", raft.known_leader_id, raft.leader_change_reason)
         if changes.configuration:
             self._link.emit("config", raft.configuration)
         if changes.role:

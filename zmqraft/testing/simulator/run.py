@@ -33,7 +33,7 @@ _FAULTS_S = 4.0
 _FAULTS_EXTENSION_S = 10.0
 #: The recovery time limit, in election timeouts.
 _LIVENESS_TIMEOUTS = 20
-#: Extra recovery time for the longer first election timeout after a start, in virtual seconds.
+#: Extra recovery time for the longer first election timeout after startup, in virtual seconds.
 _START_EXTRA_S = 0.6
 #: Election timeout ranges. Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its
 #: successor.
@@ -285,9 +285,9 @@ class _Run:
         cluster.run_until(cluster.leader, end - cluster.now, "a leader with a quorum")
         before = len(cluster.invariants.committed)
         self._clients[0].update()
-        refused = self._clients[0].refused
+        rejected = self._clients[0].rejected
         cluster.run_until(
-            lambda: len(cluster.invariants.committed) > before or self._clients[0].refused > refused,
+            lambda: len(cluster.invariants.committed) > before or self._clients[0].rejected > rejected,
             end - cluster.now,
             "a new entry",
         )
@@ -297,7 +297,7 @@ class _Run:
     def _is_settled(self) -> bool:
         cluster = self.cluster
         leader = cluster.leader()
-        if leader is None or leader.running.raft.is_changing:
+        if leader is None or leader.running.raft.is_reconfiguring:
             return False
         members = sorted(leader.running.raft.configuration.urls)
         if leader.running.learners(leader.now()) and self.faults.delivered["peer list change"]:

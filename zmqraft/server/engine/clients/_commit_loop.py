@@ -1,8 +1,8 @@
 """The hot path for updates on the leader and for all messages on the ROUTER socket. Fallback for commit_loop.pyx.
 
-New updates, which are nearly all updates, are handled here: from frames to an entry in the current batch, and later
-from the entry's index to the reply. All other messages are returned as frames. At most one client waits for an index:
-the one that sent the request last. See docs/protocol.md, "Updates".
+Handles non-duplicate updates (the common case): appends them to the current batch, and replies once they are applied.
+All other messages are returned as frames. Only the client that sent a request most recently waits for its entry.
+See docs/protocol.md, "Updates".
 
 Import this module through `zmqraft.server.engine.clients.commit_loop`.
 """
@@ -31,12 +31,12 @@ _UNAUTHENTICATED_FRAMES = 5
 _UPDATES_FRAMES = 6
 #: Bytes per update in the offset table.
 _TABLE_ITEM_SIZE = 4
-#: Maximum number of unauthenticated messages that `Intake.drain` returns. Further messages are counted as a flood.
+#: Maximum number of unauthenticated messages that `Intake.drain` returns. The excess is dropped and counted.
 _UNAUTHENTICATED_MAX = 16
 #: Maximum number of unconsumed messages per `Intake.drain`.
-_OTHERS_MAX = 1024
+_UNCONSUMED_MAX = 1024
 #: Maximum total size of those messages, in bytes.
-_OTHERS_SIZE_MAX = 16 * 1024 * 1024
+_UNCONSUMED_SIZE_MAX = 16 * 1024 * 1024
 #: The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
 _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
 #: Maximum frames skipped per `Intake.drain` (about 25 ms), so that a huge message cannot delay heartbeats. The
@@ -162,7 +162,7 @@ class Intake:
         self._first_index = 1
         #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
         self.is_skipping = False
-        #: The number of flood messages that the last `drain` dropped.
+        #: The number of unauthenticated messages over the limit that the last `drain` dropped.
         self.flood_count = 0
         #: The file descriptor of a flooding connection, or -1.
         self.flood_source = -1
@@ -259,7 +259,7 @@ class Intake:
         unconsumed_size, skip_budget, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
         self.flood_count, self.flood_source = 0, -1
         self.denied, self.new_connections = [], []
-        while count_max > 0 and len(unconsumed) < _OTHERS_MAX and unconsumed_size < _OTHERS_SIZE_MAX:
+        while count_max > 0 and len(unconsumed) < _UNCONSUMED_MAX and unconsumed_size < _UNCONSUMED_SIZE_MAX:
             while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
                 socket.recv()
                 skip_budget -= 1

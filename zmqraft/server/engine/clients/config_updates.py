@@ -30,7 +30,7 @@ _NAME_SIZE_MAX = 100
 _Route = tuple[bytes, bytes]
 
 
-class ChangeRefusedError(Exception):
+class ChangeRejectedError(Exception):
     """A configuration change was rejected. ``name`` is the JavaScript error name that zmq-raft would use."""
 
     def __init__(self, name: str, message: str) -> None:
@@ -52,20 +52,21 @@ def check_request_id(request_id: bytes) -> None:
         raise RemoteProtocolError(f"a request id must have {constants.REQUEST_ID_SIZE} bytes, not {len(request_id)}")
 
 
-def change_to(current: ClusterConfiguration, value: object) -> ClusterConfiguration:
+def build_joint_config(current: ClusterConfiguration, value: object) -> ClusterConfiguration:
     """Return the joint configuration from ``current`` to ``value``, the peer list of a request.
 
     Raises:
-        ChangeRefusedError: The change is not allowed. Names and messages match those of zmq-raft.
+        ChangeRejectedError: The change is not allowed. Error names and messages match zmq-raft's, except for
+            the checks that only zmqraft performs, such as those on keys.
     """
     if not isinstance(value, (list, tuple)):
-        raise ChangeRefusedError("TypeError", "peers must be an array")
+        raise ChangeRejectedError("TypeError", "peers must be an array")
     if not value:
-        raise ChangeRefusedError("AssertionError", "at least one peer must be defined in a cluster")
-    peers = [_peer_of(item) for item in value]
+        raise ChangeRejectedError("AssertionError", "at least one peer must be defined in a cluster")
+    peers = [_parse_peer(item) for item in value]
     for position, field in enumerate(("id", "url")):
         if len({split_key(peer[position])[0] for peer in peers}) != len(peers):
-            raise ChangeRefusedError("AssertionError", f"peer {field} must be unique")
+            raise ChangeRejectedError("AssertionError", f"peer {field} must be unique")
     ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
     urls = dict(current.peers)
     key_changes = 0
@@ -73,17 +74,17 @@ def change_to(current: ClusterConfiguration, value: object) -> ClusterConfigurat
         address, key = split_key(url)
         # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
         if (urls.get(peer_id, url) != url and not key) or ids.get(address, peer_id) != peer_id:
-            raise ChangeRefusedError("AssertionError", "new peers must be consistent with current configuration")
+            raise ChangeRejectedError("AssertionError", "new peers must be consistent with current configuration")
         if not key and _has_keys((*current.peers, *peers)):
-            raise ChangeRefusedError(
+            raise ChangeRejectedError(
                 "Error", f"{url} needs the public key of the peer, because the cluster uses keys: {url}?key=..."
             )
         key_changes += split_key(urls.get(peer_id, ""))[1] not in ("", key)
     if key_changes > 1:
         # A member that misses the change might be left with no peer that it can authenticate.
-        raise ChangeRefusedError("Error", "only one member can change its key at a time")
+        raise ChangeRejectedError("Error", "only one member can change its key at a time")
     if urls == dict(peers):
-        raise ChangeRefusedError("Error", "no change in cluster membership")
+        raise ChangeRejectedError("Error", "no change in cluster membership")
     return current.joint_with(tuple(peers))
 
 
@@ -91,36 +92,38 @@ def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
     return any(split_key(url)[1] for _, url in peers)
 
 
-def consumer_change(current: ClusterConfiguration, name: str, index: int | None) -> ClusterConfiguration:
-    """Return the configuration in which a consumer pins the entries after ``index``, or is removed for None.
+def build_consumer_config(current: ClusterConfiguration, name: str, index: int | None) -> ClusterConfiguration:
+    """Return the configuration in which a consumer pins the entries after ``index``.
+
+    If ``index`` is None, the consumer is removed.
 
     Raises:
-        ChangeRefusedError: The name is invalid, or there are too many consumers.
+        ChangeRejectedError: The name is invalid, or there are too many consumers.
     """
     if not 0 < len(name) <= _NAME_SIZE_MAX:
-        raise ChangeRefusedError("Error", f"a consumer name must have 1 to {_NAME_SIZE_MAX} characters")
+        raise ChangeRejectedError("Error", f"a consumer name must have 1 to {_NAME_SIZE_MAX} characters")
     changed = current.with_consumer(name, index)
     if len(changed.consumers) > _CONSUMERS_MAX:
-        raise ChangeRefusedError(
+        raise ChangeRejectedError(
             "Error", f"the limit of {_CONSUMERS_MAX} consumers is reached; remove unused consumers"
         )
     return changed
 
 
-def _peer_of(item: object) -> tuple[str, str]:
+def _parse_peer(item: object) -> tuple[str, str]:
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
-        raise ChangeRefusedError("TypeError", "a peer must be an array of two strings: id and url")
+        raise ChangeRejectedError("TypeError", "a peer must be an array of two strings: id and url")
     peer_id, url = item
     if not peer_id:
-        raise ChangeRefusedError("AssertionError", "peer id must be a non-empty string")
+        raise ChangeRejectedError("AssertionError", "peer id must be a non-empty string")
     try:
         canonical = parse_url(url)
         if not url.lower().startswith("tcp://"):
             raise ConfigurationError(f"invalid url {shown(url)}: it must begin with tcp://")
     except ConfigurationError as error:
-        raise ChangeRefusedError("AssertionError", f"peer url protocol must be tcp: {error}") from None
+        raise ChangeRejectedError("AssertionError", f"peer url protocol must be tcp: {error}") from None
     if not url.endswith(canonical[canonical.rindex(":") :]):
-        raise ChangeRefusedError("AssertionError", f"peer url must be tcp://address:port, not {shown(url)}")
+        raise ChangeRejectedError("AssertionError", f"peer url must be tcp://address:port, not {shown(url)}")
     return peer_id, canonical.removesuffix(f"?key={NO_KEY}")
 
 
@@ -133,7 +136,7 @@ class ConfigUpdates:
         is_acceptable: Returns whether the timestamp of a new request id is within the accepted window.
         reply: Queues a reply, given the client's identity, the message id and the frames.
         last_applied: Returns the index of the last applied entry.
-        zmq_raft_members: Returns the members that may run zmq-raft.
+        zmq_raft_members: Returns the members that might be running zmq-raft.
     """
 
     def __init__(
@@ -163,24 +166,24 @@ class ConfigUpdates:
 
         def change() -> ClusterConfiguration:
             current = self._raft.configuration
-            configuration = change_to(current, value)
+            configuration = build_joint_config(current, value)
             if _has_keys(configuration.peers) and not _has_keys(current.peers):
-                self._require_zmqraft_members("keys")
+                self._require_extension("keys")
             return configuration
 
         self._request(identity, request_id, change, now)
 
-    def _require_zmqraft_members(self, feature: str) -> None:
-        if ids := self._zmq_raft_members():
-            raise ChangeRefusedError("Error", f"{' and '.join(ids)} may run zmq-raft, which does not support {feature}")
+    def _require_extension(self, feature: str) -> None:
+        if names := " and ".join(self._zmq_raft_members()):
+            raise ChangeRejectedError("Error", f"{names} might be running zmq-raft, which does not support {feature}")
 
     def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a ConsumerUpdate. Raises `RemoteProtocolError` if malformed."""
         _, _, name, index = Protocols.CONSUMER_UPDATE.decode_request(frames)
 
         def change() -> ClusterConfiguration:
-            self._require_zmqraft_members("consumers")
-            return consumer_change(self._raft.configuration, name, index)
+            self._require_extension("consumers")
+            return build_consumer_config(self._raft.configuration, name, index)
 
         self._request(identity, request_id, change, now)
 
@@ -198,10 +201,10 @@ class ConfigUpdates:
         else:
             try:
                 change = make_change()
-            except ChangeRefusedError as error:
+            except ChangeRejectedError as error:
                 self._reject((identity, request_id), error)
                 return
-            if self._pending is not None or raft.is_changing:
+            if self._pending is not None or raft.is_reconfiguring:
                 self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
                 return
             self._pending = ConfigChange(change, request_id)
@@ -213,7 +216,7 @@ class ConfigUpdates:
     def _respond(self, route: _Route, status: int, *value: object) -> None:
         self._reply(*route, Protocols.CONFIG_UPDATE.encode_response(status, *value))
 
-    def _reject(self, route: _Route, error: ChangeRefusedError) -> None:
+    def _reject(self, route: _Route, error: ChangeRejectedError) -> None:
         self._respond(route, constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
 
     def _wait(self, route: _Route, now: float) -> None:
@@ -231,15 +234,15 @@ class ConfigUpdates:
         """The requested configuration, until it is appended."""
         return None if self._pending is None else self._pending.configuration
 
-    def take(self, may_begin: Callable[[ClusterConfiguration, float], bool], now: float) -> ConfigChange | None:
-        """Return the pending change once ``may_begin`` allows it. If that raises `ChangeRefusedError`, reject it."""
+    def take(self, can_start: Callable[[ClusterConfiguration, float], bool], now: float) -> ConfigChange | None:
+        """Return the pending change if ``can_start`` returns True. Reject the change if ``can_start`` raises."""
         pending = self._pending
         if pending is None:
             return None
         try:
-            if not may_begin(pending.configuration, now):
+            if not can_start(pending.configuration, now):
                 return None
-        except ChangeRefusedError as error:
+        except ChangeRejectedError as error:
             self._reject(self._waiting.pop(pending.request_id), error)
             pending = None
         self._pending = None
@@ -248,14 +251,14 @@ class ConfigUpdates:
     def _completed_index(self, request_id: bytes) -> int | None:
         """Return the index of the entry with this request id if the request is complete, otherwise None.
 
-        An update is complete once it is applied. A membership change is complete once its final configuration is
-        committed and applied.
+        A membership change is complete once its final configuration is committed and applied. Any other request, such
+        as a consumer update, is complete once its entry is applied.
         """
         index = None if self._is_pending(request_id) else self._find_request(request_id)
         if index is None:
             return None
         configurations, completed_index = self._raft.configurations, self._last_applied()
-        if self._raft.is_changing or completed_index < configurations.current_index:
+        if self._raft.is_reconfiguring or completed_index < configurations.current_index:
             completed_index = min(completed_index, configurations.change_index - 1)
         return index if index <= completed_index else None
 

@@ -159,12 +159,12 @@ class EntryStreams:
         expires_at = next(iter(self._streams.values())).expires_at if self._streams else math.inf
         return min(expires_at, self._resume_at)
 
-    def refuse_all(self, leader_id: str | None) -> Iterator[list[bytes]]:
+    def reject_all(self, leader_id: str | None) -> Iterator[list[bytes]]:
         """End all streams with a redirect, because this peer is no longer the leader."""
-        refusal = Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_NOT_LEADER, leader_id)
+        response = Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_NOT_LEADER, leader_id)
         for route, stream in self._streams.items():
             if not stream.finished:
-                yield [*route, *refusal]
+                yield [*route, *response]
         self._streams.clear()
         self._counts.clear()
         self._paused.clear()

@@ -53,7 +53,7 @@ _READS_MAX = 65536
 _SENT_IDS_MAX = 50_000
 
 #: The reasons for rejecting updates, as reported in the status.
-_REFUSALS = (
+_REJECTION_REASONS = (
     _NOT_LEADER := "not the leader",
     _WRONG_TIME := "request id too old or too new",
     _NO_SPACE := "disk nearly full",
@@ -122,11 +122,11 @@ class ClientRequests:
         # Scheduled "accepted" replies, in ascending order: (time, first index, last index).
         self._accept: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
-        self.refusal: str | None = None
+        self.rejection_reason: str | None = None
         #: A description for clients of what blocks compaction, or None.
         self.compaction_waits_for: str | None = None
         #: The number of rejected updates, by reason.
-        self.refused = Counter(dict.fromkeys(_REFUSALS, 0))
+        self.rejected = Counter(dict.fromkeys(_REJECTION_REASONS, 0))
         #: The number of linearizable reads served.
         self.read_count = 0
         #: Whether requests for the leader are held until the next leader is known; see `hold`.
@@ -152,7 +152,7 @@ class ClientRequests:
 
     def on_snapshot_installed(self) -> None:
         """Reject pending updates and switch to the new request index, after a snapshot has replaced the log."""
-        self.refuse_updates()
+        self.reject_updates()
         self.intake = self._new_intake()
 
     def handle(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> bool:
@@ -214,7 +214,7 @@ class ClientRequests:
                     self._add_update(client, update.request_id, update.data, LOCAL_IDENTITY)
         last = self._find_request(ids[-1]) or 0
         if peer_id is not None:
-            self._raft.await_commit(peer_id, last)
+            self._raft.request_commit_notice(peer_id, last)
             self._reply(identity, message_id, [])
         elif [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
@@ -225,9 +225,9 @@ class ClientRequests:
 
     def _redirect(self, identity: bytes, message_id: bytes, count: int) -> None:
         """Reject ``count`` updates with a redirect to the leader."""
-        self.refused[_NOT_LEADER] += count
-        refusal = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
-        self._reply(identity, message_id, refusal)
+        self.rejected[_NOT_LEADER] += count
+        response = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
+        self._reply(identity, message_id, response)
 
     def _await_entry(self, identity: bytes, message_id: bytes, index: int) -> None:
         """Reply with the index of an entry as soon as it is applied."""
@@ -242,11 +242,11 @@ class ClientRequests:
         """Add or reject a new update. It counts against the quota of ``client``; the reply goes to ``identity``."""
         encode = Protocols.REQUEST_UPDATE.encode_response
         if not self._check_time(request_id):
-            self.refused[_WRONG_TIME] += 1
+            self.rejected[_WRONG_TIME] += 1
             self._reply(identity, request_id, encode(False))
-        elif self.refusal is not None:
-            self.refused[_NO_SPACE] += 1
-            self._reply(identity, request_id, encode(False, None, self.refusal))
+        elif self.rejection_reason is not None:
+            self.rejected[_NO_SPACE] += 1
+            self._reply(identity, request_id, encode(False, None, self.rejection_reason))
         elif (limit := self._reached_limit(client)) is not None:
             self._dropped[limit] += 1
         else:
@@ -290,7 +290,7 @@ class ClientRequests:
             raft.log.last_index + 1,
             after_seconds=after_seconds,
             before_seconds=before_seconds,
-            count_max=count_max if self.refusal is None else 0,
+            count_max=count_max if self.rejection_reason is None else 0,
             size_max=UNCOMMITTED_SIZE_MAX // 2 - self._waiting.size,
         )
 
@@ -343,10 +343,10 @@ class ClientRequests:
     def _acceptable_times(self) -> tuple[float, float]:
         """Return the exclusive bounds for the timestamps of new request ids.
 
-        An id that is not in the cache and is newer than all evicted ids is certainly new. The other bounds exclude
-        implausible timestamps. The window covers both the local clock and the latest ids in the log, so that a wrong
-        local clock rejects no valid update. One id is not enough, because it may have been created with the same wrong
-        clock.
+        An id that is not in the cache and is newer than all evicted ids cannot be a duplicate. The other bounds
+        exclude implausible timestamps. The window covers both the local clock and the latest ids in the log, so that a
+        wrong local clock rejects no valid update. A single id in the log is not trusted, because it may have been
+        created with the same wrong clock.
 
         Within a term, the upper bound advances no faster than real time. Otherwise each id could extend the window for
         the next id.
@@ -404,14 +404,14 @@ class ClientRequests:
         """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
         self.intake.close()
         self._accept.clear()
-        self.refusal = None
+        self.rejection_reason = None
         # A quorum in a later term must not confirm these reads.
         while self._reads:
             _, _, identity, message_id = self._reads.popleft()
             self._redirect_read(identity, message_id)
         self._read_quotas = ClientQuotas()
         if not self.is_holding:
-            self._refuse_all()
+            self._reject_all()
 
     def hold(self) -> None:
         """Hold new requests until `release`, for a leadership transfer. Call `take_proposals` first."""
@@ -431,29 +431,29 @@ class ClientRequests:
         self.is_holding = False
         held, self._held, self._held_size = self._held, [], 0
         if not self._raft.is_leader:
-            self._refuse_all()
+            self._reject_all()
         for identity, message_id, frames in held:
             try:
                 self.handle(identity, message_id, frames, now)
             except RemoteProtocolError:
                 self._dropped["malformed message"] += 1
 
-    def refuse_updates(self) -> None:
+    def reject_updates(self) -> None:
         """Reject all pending updates, even during a `hold`.
 
         Required when another leader overwrites the log, because the index that a client waits for may then hold a
         different entry.
         """
         if len(self._waiting):
-            self.refused[_LEADERSHIP_LOST] += len(self._waiting)
-        refusal = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
-        self._waiting.refuse_all(refusal, self.replies)
+            self.rejected[_LEADERSHIP_LOST] += len(self._waiting)
+        response = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
+        self._waiting.refuse_all(response, self.replies)
         self._quotas = ClientQuotas()
 
-    def _refuse_all(self) -> None:
+    def _reject_all(self) -> None:
         self.config_updates.on_leadership_lost()
-        self.refuse_updates()
-        self.replies.extend(self._streams.refuse_all(self._raft.known_leader_id))
+        self.reject_updates()
+        self.replies.extend(self._streams.reject_all(self._raft.known_leader_id))
 
     # --- reading ----------------------------------------------------------------------------------------------------
 

@@ -11,8 +11,8 @@ peers, and never treats a missing response as an empty log. There are three path
 - **Joining.** The configuration does not contain this peer. Like recovery, but a majority suffices to confirm the
   leader.
 
-An *incarnation* is the random id of a newly created data directory. The *founders* are the peers that bootstrapped the
-cluster. The *listed* peers are those in the ``peers`` setting.
+An *incarnation* is the random id of a newly created data directory. The *initial members* are the peers that
+bootstrapped the cluster (``founders`` in the stored record). The *listed* peers are those in the ``peers`` setting.
 
 See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
 """
@@ -55,7 +55,7 @@ class Grant(NamedTuple):
     term: int
     #: The configuration to use if the log contains none.
     configuration: ClusterConfiguration
-    #: The incarnations of the founders, by peer id. Empty unless this peer is a founder.
+    #: The incarnations of the initial members, by peer id. Empty unless this peer is an initial member.
     founders: dict[str, str]
 
 
@@ -73,12 +73,12 @@ def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, 
 
 
 def _cluster_id(founders: dict[str, str]) -> str:
-    """Derive the id of a new cluster from the random incarnations. Founders usually compute the same id."""
+    """Derive the id of a new cluster from the random incarnations. Initial members usually agree on it."""
     return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
 
 
 def _addresses(configuration: ClusterConfiguration) -> dict[str, str]:
-    """Return the URLs without public keys, which may be rotated before the last founder starts."""
+    """Return the URLs without public keys, which may be rotated before the last initial member starts."""
     return {peer_id: split_key(url)[0] for peer_id, url in configuration.urls.items()}
 
 
@@ -139,7 +139,7 @@ class Admission:
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
         self._choose_cluster()
-        grant = self._admit_as_founder() or self._admit_by_bootstrap(now) or self._admit_by_catch_up()
+        grant = self._admit_as_initial_member() or self._admit_by_bootstrap(now) or self._admit_by_catch_up()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
             logger.warning("%s", self.status(now)["message"])
@@ -159,12 +159,12 @@ class Admission:
         if grant.founders and self._raft.log.last_index == 0:
             self._identities.adopt(_cluster_id(grant.founders))
         self._record = replace(self._record, is_admitted=True, founders=grant.founders)
-        logger.info("%s: admitted %s", self._raft.id, "as a founder" if grant.founders else "with a copy of the log")
+        logger.info("%s: admitted %s", self._raft.id, "as an initial member" if grant.founders else "after catching up")
 
     # --- bootstrap ----------------------------------------------------------------------------------------------------
 
-    def _admit_as_founder(self) -> Grant | None:
-        """Admit this peer if another founder has recorded its incarnation. The first election may need its vote."""
+    def _admit_as_initial_member(self) -> Grant | None:
+        """Admit this peer if an initial member has recorded its incarnation. The first election may need its vote."""
         for report in self._poller.reports.values():
             founders = report.record.founders
             if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():

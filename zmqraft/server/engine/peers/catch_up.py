@@ -362,7 +362,7 @@ class CatchUp:
         result = self._incoming.receive(part, int(wall_seconds))
         if isinstance(result, SnapshotBase):
             self._snapshot_progress = None
-            self._raft.step_committed_snapshot(result.term, now)
+            self._raft.advance_learner_term(result.term, now)
             if result.index > self._raft.commit_index:
                 self._install(result)
                 self.matched_term = self._source_term

@@ -87,7 +87,7 @@ class Identities:
         #: Empty while unknown, and in a cluster founded by zmq-raft.
         self.cluster_id = cluster_id or ""
         #: Whether the id is *binding*: permanent, and enforced on requests. It becomes binding with the first commit
-        #: that this peer sees. Until then, founders may disagree on it.
+        #: that this peer sees. Until then, initial members may disagree on it.
         self.is_bound = cluster_id is not None
         self.run_id = run_id
         self._digest = _digest(peer_id)

@@ -60,7 +60,7 @@ def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration
     return configurations
 
 
-def unpacked(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
+def unpack_append(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
     """Convert a PackedAppend to the header frames of an AppendEntries and a batch with first index 0."""
     *_, table, data = Protocols.PACKED_APPEND.decode_request(frames)
     return [constants.APPEND_ENTRIES, *frames[1:7]], unpack(0, table, data)
@@ -148,7 +148,7 @@ class InboundRpcs:
         if frames[0] == constants.REQUEST_VOTE:
             return self._request_vote(identity, frames, now)
         if frames[0] == constants.PACKED_APPEND:
-            frames, entries = unpacked(frames)
+            frames, entries = unpack_append(frames)
         if frames[0] in _LOG_TYPES:
             # The first four frames include the leader's id and term.
             key = (identity, message_id, *frames[:4])
@@ -228,11 +228,11 @@ class InboundRpcs:
         if chunk.context_size is None and is_peer_connection(identity):
             # The leader has not detected yet that this peer runs zmqraft. Wait for a snapshot with request ids.
             return None
-        verdict = self._raft.step_install_snapshot(chunk.leader_id, chunk.term, chunk.index, now)
-        if verdict is None:
+        outcome = self._raft.step_install_snapshot(chunk.leader_id, chunk.term, chunk.index, now)
+        if outcome is None:
             return None
         offset: tuple[int, ...] = ()
-        if verdict is SnapshotReply.NEEDED:
+        if outcome is SnapshotReply.NEEDED:
             result = self._snapshot.receive(chunk, int(wall_seconds))
             if isinstance(result, SnapshotBase):
                 self._identities.adopt(cluster_of(identity))
@@ -240,7 +240,7 @@ class InboundRpcs:
                 self._install(result)
             elif result != chunk.offset + len(chunk.data):
                 offset = (result,)
-        elif verdict is SnapshotReply.NOT_NEEDED and chunk.context_size is not None:
+        elif outcome is SnapshotReply.NOT_NEEDED and chunk.context_size is not None:
             # The snapshot is not needed, so acknowledge all of it.
             offset = (chunk.size,)
         return Protocols.INSTALL_SNAPSHOT.encode_response(self._raft.current_term, *offset)

@@ -189,7 +189,7 @@ class OutboundRpcs:
         if (peer := self.peers.get(peer_id)) is not None:
             peer.reset_capabilities()
             peer.mark_lost(now)
-            peer.silent_since = math.inf
+            peer.overdue_since = math.inf
 
     # --- replies ----------------------------------------------------------------------------------------------------
 
@@ -210,8 +210,8 @@ class OutboundRpcs:
                 self._resets.append(peer_id)
                 self.link_lost(peer_id, now)
         elif (peer := self.peers.get(peer_id)) is not None:
-            peer.silent_since = math.inf
-            peer.is_recovering = self._raft.is_leader and len(peer.outstanding) > 0
+            peer.overdue_since = math.inf
+            peer.is_unadmitted = self._raft.is_leader and len(peer.outstanding) > 0
 
     def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> bool:
         """Handle a reply from a peer, or drop it if it matches no outstanding request.
@@ -222,7 +222,7 @@ class OutboundRpcs:
         peer = self.peers.get(peer_id)
         message_id, values = frames[0] if frames else b"", frames[1:]
         if peer is not None:
-            peer.silent_since = math.inf
+            peer.overdue_since = math.inf
         try:
             if peer is not None and message_id in (_PING_ID, _FRAGMENT_ID):
                 self._receive_heartbeat_reply(peer, message_id, values, now)
@@ -330,7 +330,7 @@ class OutboundRpcs:
             if peer.append_size_max is None:
                 return False
             if peer.outstanding:
-                if now >= peer.measure_at or not self._raft.is_heartbeat(peer.progress):
+                if now >= peer.measure_at or not self._raft.has_only_heartbeat_in_flight(peer.progress):
                     return False
                 awaits_any = True
         return awaits_any
@@ -387,7 +387,7 @@ class OutboundRpcs:
             if is_late and self._is_dead(peer, now):
                 actions.append(LinkAction(peer.id, None))
                 self.link_lost(peer.id, now)
-            is_first_request, action = peer.is_lost or not peer.outstanding, None
+            is_first_request, action = peer.requests_lost or not peer.outstanding, None
             if is_late:
                 action = self._handle_overdue(peer, now, unwritten)
             elif peer.has_capacity and not (entries_only and self._has_all_entries(peer)):
@@ -410,8 +410,8 @@ class OutboundRpcs:
 
         A zmq-raft follower that is merely slow must not receive the same entries over a second connection.
         """
-        peer.silent_since = min(peer.silent_since, now)
-        if now < peer.silent_since + _SILENCE_TIMEOUT:
+        peer.overdue_since = min(peer.overdue_since, now)
+        if now < peer.overdue_since + _SILENCE_TIMEOUT:
             return False
         return not self._raft.is_leader or bool(self._identities.is_zmqraft(peer.id))
 
@@ -429,7 +429,8 @@ class OutboundRpcs:
                 return False
             if peer.has_capacity:
                 is_next = progress.next == entries.first_index and progress.state is ProgressState.REPLICATE
-                if not is_next or not peer.fits(entries.size, now) or entries.size > peer.append_size_max:
+                size = entries.size
+                if not is_next or not peer.can_send_unfragmented(size, now) or size > peer.append_size_max:
                     return False
                 ready.append(peer)
         if ready:
@@ -452,26 +453,26 @@ class OutboundRpcs:
 
     def _handle_overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         """Return a ping or a retry for a peer that has not responded in time."""
-        raft, is_lost = self._raft, peer.is_lost
+        raft, requests_lost = self._raft, peer.requests_lost
         self.has_retried = True
-        if peer.is_recovering:
+        if peer.is_unadmitted:
             peer.snapshot = None
             peer.abandon_requests()
             raft.probe_at_end(peer.id)
             return self._message_to(peer, now, unwritten)
-        if raft.is_leader and peer.is_zmqraft and not is_lost:
+        if raft.is_leader and peer.is_zmqraft and not requests_lost:
             peer.deadline = now + self._ping_interval
-            ping = self._encode(Protocols.PING, raft.id, raft.current_term, peer.token)
+            ping = self._encode(Protocols.PING, raft.id, raft.current_term, peer.send_seq)
             return LinkAction(peer.id, ([_PING_ID, *ping], None))
         if not peer.is_zmqraft:
-            peer.reset_query_backoff(now)
+            peer.reset_capabilities_backoff(now)
         if peer.snapshot is not None:
             peer.snapshot.retries += 1
             if peer.snapshot.retries > _CHUNK_RETRIES_MAX:
                 peer.snapshot = None
                 peer.abandon_requests()
-        if peer.may_resend:
-            return LinkAction(peer.id, peer.resend(now), keep=is_lost)
+        if peer.can_resend:
+            return LinkAction(peer.id, peer.resend(now), keep=requests_lost)
         # Any of the outstanding requests may have been lost.
         peer.abandon_requests()
         if peer.snapshot is not None:
@@ -504,14 +505,15 @@ class OutboundRpcs:
     def next_query_at(self) -> float:
         """Return when `send_queries` is next due. Valid until a peer sends a message or `has_retried` is set."""
         self.has_retried = False
-        return min([peer.query_at for peer in self.peers.values() if self._needs_query(peer)], default=math.inf)
+        retry_times = [peer.capabilities_retry_at for peer in self.peers.values() if self._needs_query(peer)]
+        return min(retry_times, default=math.inf)
 
     def _is_query_due(self, peer: RemotePeer, now: float) -> bool:
         """Return whether a Capabilities request to a peer is due.
 
         The leader queries peers that are not known to run zmqraft. Every role queries a peer whose run id has changed.
         """
-        return now >= peer.query_at and self._needs_query(peer)
+        return now >= peer.capabilities_retry_at and self._needs_query(peer)
 
     def _needs_query(self, peer: RemotePeer) -> bool:
         is_unknown = self.queries_all and not self._identities.is_zmqraft(peer.id)
@@ -519,7 +521,7 @@ class OutboundRpcs:
         return is_unknown or (self._raft.is_leader and not peer.is_zmqraft)
 
     def _query_capabilities(self, peer: RemotePeer, now: float, *, keep: bool = False) -> LinkAction:
-        peer.query_sent(now)
+        peer.record_capabilities_request(now)
         request = self._encode(Protocols.CAPABILITIES, self._raft.id, self._identities.run_id)
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *request], None), keep)
 
@@ -529,7 +531,7 @@ class OutboundRpcs:
             key = (message, self._size_for(peer))
             if self._append[0] != key:
                 self._append = (key, *self._encode_append(*key, unwritten))
-            if message.count_max is not None and not peer.fits(self._append[2].size, now):
+            if message.count_max is not None and not peer.can_send_unfragmented(self._append[2].size, now):
                 # A probe is likely to be rejected, so do not attach a large entry.
                 empty = EntryBatch.empty(message.prev_index + 1)
                 return self._append_to(peer, message, self._append[1], empty, None, now)
@@ -558,7 +560,7 @@ class OutboundRpcs:
         if len(entries):
             return self._transfer(peer, frames, entries, entries.size, now, packed)
         # Align the timeout with the next heartbeat to save a wakeup.
-        timeout = max(self._append_timeouts[False], self._raft.heartbeat_after(now) - now)
+        timeout = max(self._append_timeouts[False], self._raft.heartbeat_deadline(now) - now)
         return LinkAction(peer.id, peer.request(frames, entries, timeout, now), keep=True)
 
     def _transfer(
@@ -578,7 +580,7 @@ class OutboundRpcs:
         frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
         if packed is not None:
             frames, entries = [frames[0], *packed], None
-        if peer.fits(size, now):
+        if peer.can_send_unfragmented(size, now):
             return LinkAction(peer.id, (frames, entries), keep=True)
         peer.fragments = OutgoingFragments(frames[0], [*frames[1:], *(() if entries is None else entries.frames())])
         return None

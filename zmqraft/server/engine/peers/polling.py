@@ -36,7 +36,7 @@ class AdmissionRecord:
     #: A random id, generated when the peer starts with an empty data directory.
     incarnation: str = ""
     is_admitted: bool = True
-    #: The incarnations of the peers that were empty when the cluster was bootstrapped, by id.
+    #: The incarnations of the initial members (the peers that were empty at bootstrap), by id.
     founders: dict[str, str] = field(default_factory=dict)
     #: The cluster id, even if it is not binding yet.
     cluster_id: str = ""

@@ -31,12 +31,12 @@ _BATCH_SIZE_MIN = 64 * 1024
 _BANDWIDTH_TTL = 10.0
 #: Maximum backoff between retries of a large request to a zmq-raft peer, in seconds.
 _BACKOFF_MAX = 5.0
-#: Seconds between samples of `RemotePeer.round_trip`. In between, an idle leader defers reading replies, which would
-#: inflate the measurement.
+#: Seconds between samples of `RemotePeer.round_trip`. Only these periodic samples are valid: at other times, an idle
+#: leader reads replies late.
 _MEASURE_INTERVAL = 1.0
 #: Initial and maximum delay between Capabilities requests, in seconds. The delay doubles each time.
-_QUERY_DELAY = 0.2
-_QUERY_DELAY_MAX = 60.0
+_CAPABILITIES_DELAY = 0.2
+_CAPABILITIES_DELAY_MAX = 60.0
 
 
 class RemotePeer:
@@ -65,16 +65,16 @@ class RemotePeer:
         self.progress = progress
         self._message_ids = message_ids
         #: The time at which responses became overdue; infinity if any message has arrived since.
-        self.silent_since: float = math.inf if previous is None else previous.silent_since
+        self.overdue_since: float = math.inf if previous is None else previous.overdue_since
         #: Unacknowledged requests, oldest first: (message, timeout, payload bytes, send time).
         self.outstanding: deque[tuple[Message, float, int, float]] = deque()
         #: The newest request, if it is fragmented.
         self.fragments: OutgoingFragments | None = None
         #: Incremented for each request or fragment sent. Pings echo it; see `receive_ping_reply`.
-        self.token: int = 0 if previous is None else previous.token + 1
-        #: `is_lost`: the outstanding requests are known to be lost.
-        #: `is_recovering`: the peer rejected the outstanding requests, because it is not admitted.
-        self.is_lost = self.is_recovering = False
+        self.send_seq: int = 0 if previous is None else previous.send_seq + 1
+        #: `requests_lost`: the outstanding requests are known to be lost.
+        #: `is_unadmitted`: the peer rejected the outstanding requests, because it is not admitted.
+        self.requests_lost = self.is_unadmitted = False
         self._size_min = size_min
         # The round-trip time of an empty message.
         self._latency = 0.0
@@ -84,7 +84,7 @@ class RemotePeer:
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
         self.snapshot: OutgoingSnapshot | None = None
-        #: The deadline for the Capabilities response that a pending snapshot transfer is waiting for, or infinity.
+        #: A pending snapshot transfer waits for the Capabilities response until this time. Otherwise infinity.
         self.snapshot_at = math.inf
         #: A recent round-trip time, including the peer's sync. None before the first reply.
         self.round_trip: float | None = None
@@ -99,17 +99,18 @@ class RemotePeer:
         #: The current message size in bytes; see `_adapt`.
         self.append_size = self._size_min
         #: The earliest time for the next Capabilities request.
-        self.query_at = -math.inf
-        self._query_delay = _QUERY_DELAY
+        self.capabilities_retry_at = -math.inf
+        self._capabilities_delay = _CAPABILITIES_DELAY
 
-    def reset_query_backoff(self, now: float) -> None:
+    def reset_capabilities_backoff(self, now: float) -> None:
         """Reset the backoff of Capabilities requests. An unresponsive peer may simply be down."""
-        self.query_at, self._query_delay = min(self.query_at, now + _QUERY_DELAY), _QUERY_DELAY
+        self._capabilities_delay = _CAPABILITIES_DELAY
+        self.capabilities_retry_at = min(self.capabilities_retry_at, now + _CAPABILITIES_DELAY)
 
-    def query_sent(self, now: float) -> None:
+    def record_capabilities_request(self, now: float) -> None:
         """Back off after a Capabilities request, which zmq-raft peers ignore."""
-        self.query_at = now + self._query_delay
-        self._query_delay = min(2 * self._query_delay, _QUERY_DELAY_MAX)
+        self.capabilities_retry_at = now + self._capabilities_delay
+        self._capabilities_delay = min(2 * self._capabilities_delay, _CAPABILITIES_DELAY_MAX)
 
     @property
     def is_zmqraft(self) -> bool:
@@ -126,8 +127,8 @@ class RemotePeer:
             return False
         return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
-    def fits(self, size: int, now: float) -> bool:
-        """Return whether the link is estimated to carry ``size`` bytes within a heartbeat interval."""
+    def can_send_unfragmented(self, size: int, now: float) -> bool:
+        """Return whether the link is estimated to carry ``size`` bytes within `_TRANSFER_TIME`."""
         if now > self._large_reply_at + _BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
@@ -137,34 +138,34 @@ class RemotePeer:
     ) -> Message:
         """Register a request with ``size`` bytes of payload, and return its message with the id prepended."""
         message = ([encode_uint(next(self._message_ids) % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
-        self.token += 1
+        self.send_seq += 1
         self.outstanding.append((message, timeout, size, now))
         if len(self.outstanding) == 1:
             self.deadline = now + timeout
         return message
 
     @property
-    def may_resend(self) -> bool:
+    def can_resend(self) -> bool:
         """Whether a retry can retransmit the same message. A large request that was lost restarts with a probe."""
-        return len(self.outstanding) == 1 and not (self.is_lost and self.outstanding[0][2] > self._size_min)
+        return len(self.outstanding) == 1 and not (self.requests_lost and self.outstanding[0][2] > self._size_min)
 
     def resend(self, now: float) -> Message:
         """Restart the timeout of the oldest outstanding request, and return it for retransmission."""
         message, timeout, size, sent_at = self.outstanding[0]
         if size > self._size_min:
             timeout = max(timeout, min(now - sent_at, _BACKOFF_MAX))
-        self.token += 1
-        self.deadline, self.is_lost = now + timeout, False
+        self.send_seq += 1
+        self.deadline, self.requests_lost = now + timeout, False
         return message
 
     def mark_lost(self, now: float) -> None:
         """Mark the outstanding requests as lost, so that they are retried immediately."""
         if self.outstanding:
-            self.deadline, self.is_lost = now, True
+            self.deadline, self.requests_lost = now, True
 
-    def receive_ping_reply(self, token: int, now: float) -> None:
+    def receive_ping_reply(self, send_seq: int, now: float) -> None:
         """Handle a ping reply. Replies are ordered, so requests that preceded the ping and have no reply are lost."""
-        if token == self.token:
+        if send_seq == self.send_seq:
             self.mark_lost(now)
 
     def next_fragment(self, now: float) -> tuple[bytes, int, int, bytes] | None:
@@ -172,7 +173,7 @@ class RemotePeer:
         fragments = self.fragments
         if fragments is None or (fragment := fragments.next_fragment(self.append_size, now)) is None:
             return None
-        self.token += 1
+        self.send_seq += 1
         self.deadline = now + self.outstanding[0][1]
         return fragments.message_id, fragment[0], fragments.size, fragment[1]
 
@@ -182,7 +183,7 @@ class RemotePeer:
         if fragments is None or message_id != fragments.message_id or not (last := fragments.acknowledge(offset)):
             return
         size, sent_at = last
-        self.token += 1
+        self.send_seq += 1
         self._latency = min(self._latency if size else math.inf, now - sent_at)
         self._adapt(size, sent_at, now, self._size_min)
 
@@ -215,7 +216,7 @@ class RemotePeer:
             self._adapt(size, sent_at, now, _BATCH_SIZE_MIN)
         for _ in range(count):
             outstanding.popleft()
-        self.silent_since = math.inf
+        self.overdue_since = math.inf
         if outstanding:
             self.deadline = now + outstanding[0][1]
         else:
@@ -225,4 +226,4 @@ class RemotePeer:
         """Drop all outstanding requests, so that replies to them are ignored."""
         self.outstanding.clear()
         self.deadline, self.fragments = math.inf, None
-        self.is_lost = self.is_recovering = False
+        self.requests_lost = self.is_unadmitted = False
