@@ -19,7 +19,7 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.requests import ClusterInfo, LogInfo, SessionCounters
 from zmqraft.protocol.entries_flow import SnapshotChunk
 
-#: Alias of `ZmqSocketBase`. zmq-raft documents that name but exports this one.
+#: An alias, because zmq-raft documents the name `ZmqSocketBase` but exports ``ZmqBaseSocket``.
 ZmqBaseSocket = ZmqSocketBase
 
 __all__ = [

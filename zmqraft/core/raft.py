@@ -285,8 +285,9 @@ class Raft:
     def _can_campaign(self) -> bool:
         """Whether this peer may start an election.
 
-        Members may, and so may a peer whose removal is not known to be committed. It may hold the only copy of that
-        entry, in which case it cannot vote for any other peer, because their logs are behind (thesis §4.2.2).
+        Members may campaign. A removed peer may also campaign until it knows that its removal is committed, because it
+        might hold the only copy of the removal entry. It would then reject all other candidates, whose logs are behind
+        (thesis §4.2.2).
         """
         if not self.is_configuration_known:
             return False
@@ -308,8 +309,8 @@ class Raft:
     def _in_leader_lease(self, now: float) -> bool:
         """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
 
-        If so, this peer rejects vote requests. The leader itself counts as active while a quorum responds to it. The
-        lease only prevents disruptive elections: reads never rely on it.
+        During this lease, the peer rejects vote requests. The leader counts itself as active while a quorum responds.
+        The lease only prevents disruptive elections: reads never rely on it.
         """
         if self.is_leader:
             return self._quorum_contact_at(now) >= now - self._timing.election_min - self.timeout_extension

@@ -356,7 +356,7 @@ class IndexFile:
         Args:
             first: Index of the first entry, which must be in the file.
             last: Index of the last entry (inclusive), which must be in the file.
-            size_max: Bytes per read, or one entry if that is larger.
+            size_max: Maximum bytes per read. Each read returns at least one entry.
 
         Yields:
             Runs of entries in order, with an error in place of each corrupt entry.

@@ -329,7 +329,7 @@ def _was_being_zeroed(file: IndexFile, position: int, end: int) -> bool:
 
 
 def _count_within_file(file: IndexFile) -> int:
-    """Return the number of complete entries in the file, or raise CorruptionError if that is ambiguous."""
+    """Return the number of complete entries in the file, or raise CorruptionError if it is ambiguous."""
     available = file.file_size() - file.data_offset
     if available >= file.data_size:
         return file.count

@@ -191,7 +191,7 @@ class Admission:
         return Grant(max((report.term for report in reports.values()), default=0), self._listed, founders)
 
     def override(self, now: float) -> str | None:
-        """Allow a bootstrap without the unreachable listed peers. Return the reason if that is rejected."""
+        """Allow a bootstrap without the unreachable listed peers. Return None, or the reason for rejection."""
         own_id, recent = self._raft.id, self._poller.recent(now)
         if self._raft.is_admitted:
             return f"{own_id} already belongs to a cluster"

@@ -484,8 +484,8 @@ class OutboundRpcs:
     def send_queries(self, actions: list[LinkAction], now: float) -> None:
         """Request capabilities and the configuration where they are unknown.
 
-        The Capabilities request skips peers that were sent a message in this iteration. It would be dropped if that
-        message is still queued.
+        The Capabilities request skips peers that were sent a message in this iteration. The request would be dropped
+        if the earlier message is still queued.
         """
         for peer in self.peers.values():
             if peer.id not in self._sent_to and self._is_query_due(peer, now):

@@ -50,7 +50,7 @@ class RemotePeer:
         size_min: The initial and smallest `append_size`, in bytes.
         message_ids: The sequence of message ids, which outlives this object.
         progress: The peer's replication progress, if the local peer is the leader. Owned by the Raft core.
-        previous: The object that this one replaces.
+        previous: The replaced `RemotePeer` with the same id, if any.
     """
 
     def __init__(
