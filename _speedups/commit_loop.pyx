@@ -392,8 +392,8 @@ cdef class Intake:
     """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
 
     Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
-    decides which updates are new. As an optimization, the compiled module consumes updates that are certainly new
-    itself, using ``find_request``, which returns the log index of a request id or None.
+    decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
+    be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
     """
 
     cdef bytes _secret
@@ -461,9 +461,9 @@ cdef class Intake:
 
         Updates that `take` has not returned yet are kept if the term and index are unchanged.
 
-        The other arguments limit `offer`. An update is certainly new only if the timestamp of its request id is
-        strictly between the two Unix times. At most ``count_max`` updates are consumed, and none once their data has
-        reached ``size_max`` bytes.
+        The remaining arguments bound what `offer` accepts. The timestamp of a request id must be strictly between the
+        two Unix times. At most ``count_max`` updates are consumed, and none once their data has reached ``size_max``
+        bytes.
         """
         if term != self._term or first_index != self._first_index:
             self.close()
@@ -596,7 +596,7 @@ cdef class Intake:
         return self._waiting.add_route(index, identity, message_id, data.size)
 
     def offer(self, frames):
-        """Consume a message if its updates are certainly new and within the limits. Return whether it was consumed.
+        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
 
         The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
@@ -640,8 +640,8 @@ cdef class Intake:
         of them. The entries of an AppendEntries are returned separately, as a batch with first index 0. If an entry is
         malformed, the whole message is returned as frames.
 
-        A message with a wrong secret is truncated after its fifth frame, and one larger than ``size_max`` bytes after
-        its identity. Each call skips a limited number of frames, so discarding the rest may take several calls
+        A message with a wrong secret is truncated to five frames. A message larger than ``size_max`` bytes is truncated
+        to its identity frame. Each call skips a limited number of frames, so discarding the rest may take several calls
         (`is_skipping`). Only the first 16 unauthenticated messages are returned; the rest count as a flood.
 
         If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
