@@ -21,8 +21,9 @@ from chaos.run import INVALID, OK, VIOLATION, Report, supported_kinds
 from support.namespaces import ISOLATED, missing_for_network
 from support.process import PYTHON, Process
 
-#: The maximum duration of a run beyond its workload: startup, late faults, recovery and checks.
-OVERHEAD_S = 400.0
+#: A run hangs if its timeline has no new event for this long. Each step has a shorter timeout of its own. The total
+#: duration is not limited, because faults wait for processes to start, which takes long on a slow machine.
+_STALL_TIMEOUT_S = 240.0
 _ATTEMPTS = 3
 _SHUTDOWN_S = 30.0
 
@@ -81,10 +82,9 @@ class Runs:
                 process = Process(*self._command(seed, directory), stdout=output, stderr=output, group=True)
                 self._running.add(process)
             try:
-                process.wait(self._seconds + OVERHEAD_S)
-            except subprocess.TimeoutExpired:
-                report.message = "timed out"
-                return report
+                if not _wait_for_exit(process, directory / "timeline"):
+                    report.message = f"no progress for {_STALL_TIMEOUT_S:g} s"
+                    return report
             finally:
                 self._end(process)
         try:
@@ -110,6 +110,17 @@ class Runs:
         process.close()
         with self._lock:
             self._running.remove(process)
+
+
+def _wait_for_exit(process: Process, timeline: Path) -> bool:
+    """Return True when the process exits, or False if the timeline stops growing before that."""
+    size = 0
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(_STALL_TIMEOUT_S)
+            return True
+        if not timeline.exists() or size == (size := timeline.stat().st_size):
+            return False
 
 
 def _parent_death_signal(number: str) -> list[str]:

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from chaos.command import OVERHEAD_S, Runs
+from chaos.command import Runs
 from chaos.run import INVALID, OK, Report
 
 RUNS = int(os.environ.get("ZMQRAFT_CHAOS_RUNS", "5"))
@@ -41,7 +41,7 @@ def reports(
         yield runs.start(range(seed, seed + RUNS))
 
 
-@pytest.mark.timeout(3 * (SECONDS + OVERHEAD_S))
+@pytest.mark.timeout(0)  # `Runs` ends a run that hangs.
 def test_no_lost_updates_or_stale_reads(reports: dict[int, Future[Report]], run_seed: int) -> None:
     """Every acknowledged update is in the log exactly once, and the order respects real time.
 
