@@ -36,7 +36,7 @@ _RECEIVE_MAX = 16
 _REPORT_AFTER_S = 5.0
 #: Minimum seconds between resets. Prevents a busy loop if every new connection is reset immediately.
 _RESET_INTERVAL_MIN_S = 0.05
-#: Minimum age in seconds at which a reset connection attempt counts as failed.
+#: On `reset`, a connection attempt that is older than this many seconds counts as failed.
 _STALLED_S = 1.0
 
 
@@ -92,8 +92,8 @@ class ZmqRpcSocket(Connection):
             now: The current `time.monotonic`.
 
         Returns:
-            The last responses, if an established connection has ended. All unsent messages are then dropped. Otherwise
-            None.
+            None, unless an established connection has just ended. In that case, unsent messages are dropped, and the
+            responses that were still unread are returned.
         """
         self.advance(now)
         if self.state is State.CONNECTED:
@@ -126,7 +126,7 @@ class ZmqRpcSocket(Connection):
             keep: Queue the message for `flush` if it cannot be sent now. A full queue drops its oldest message.
 
         Returns:
-            False if the socket is disconnected or its send buffer is full.
+            False if the socket is disconnected, its send buffer is full, or earlier messages are still queued.
         """
         if not self._pending and self._send(frames, entries):
             return True

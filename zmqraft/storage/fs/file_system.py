@@ -19,7 +19,7 @@ from typing import Final
 from zmqraft.protocol.connections import check_platform, with_descriptor
 
 _FULL_SYNC: int | None = None
-# Windows has neither flag. `check_platform` rejects it before they are used.
+# Windows lacks O_DIRECTORY and fcntl, but `check_platform` fails there before either is used.
 _DIRECTORY: Final[int] = getattr(os, "O_DIRECTORY", 0)
 with contextlib.suppress(ImportError):
     import fcntl
@@ -78,14 +78,14 @@ class FileSystem(ABC):
 
     @abstractmethod
     def is_at(self, handle: int, path: str) -> bool:
-        """Return whether ``path`` still refers to the file ``handle``, which was not deleted, moved or replaced."""
+        """Return whether ``path`` still refers to the file ``handle``. False if it was deleted, moved or replaced."""
 
     def is_deleted(self, handle: int, path: str) -> bool:
         """Return whether the file ``handle`` was deleted from ``path``. Faster than `is_at`, but may miss a move."""
         return not self.is_at(handle, path)
 
     def check_at(self, handle: int, path: str) -> None:
-        """Check that ``path`` still refers to the file ``handle``; otherwise its data is lost when the process exits.
+        """Check that ``path`` still refers to the file ``handle``. Writes to a deleted file are lost on exit.
 
         Raises:
             FileNotFoundError: The file was deleted, moved or replaced.
@@ -315,7 +315,7 @@ class OsFileSystem(FileSystem):
         return False
 
     def lock_holder(self, path: str) -> int | None:
-        # Probing the lock could make a peer that is just starting fail.
+        # Read /proc/locks, because acquiring the lock even briefly could prevent a peer from starting.
         status = os.stat(path)
         inode = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
         try:

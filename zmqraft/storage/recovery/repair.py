@@ -1,8 +1,9 @@
 """Repair corrupt entries of an index file using committed entries from other peers.
 
-A committed entry is written back only if it matches the stored checksum, or if the checksum itself is corrupt.
-Otherwise the cluster committed a different entry at that index. Then neither the corrupt entry nor any later entry was
-committed, so the log is truncated there. After a crash during a repair, the remaining corruption is detected again.
+If the committed entry matches the stored checksum, it is written back. If it matches the stored data instead, only the
+checksum is rewritten. Otherwise the cluster committed a different entry at that index: neither the corrupt entry nor
+any later entry was committed, so the log is truncated there. After a crash during a repair, the remaining corruption is
+detected again.
 
 File headers and entries without checksums (written by zmq-raft) cannot be repaired.
 """
@@ -61,7 +62,7 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
 
 
 def _is_corrupt(file: IndexFile, index: int) -> bool:
-    """Return whether an entry fails its checksum, also if a corrupt offset ends the table just before it."""
+    """Return whether an entry fails its checksum, or has a checksum but lies just past the end of the offset table."""
     position = index - file.first_index
     if position >= file.count:
         return position == file.count < file.capacity and file.checksums(position, position + 1)[0] != 0
@@ -69,7 +70,7 @@ def _is_corrupt(file: IndexFile, index: int) -> bool:
 
 
 def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> int | None:
-    """Read an entry's term from a log that does not open. Return None if the entry is missing or corrupt."""
+    """Read an entry's term from a log that cannot be opened. Return None if the entry is missing or corrupt."""
     with contextlib.suppress(CorruptionError):
         files = LogDirectory(fs, str(PurePath(log_path))).index_files()
         for _, path in [file for file in files if file[0] <= index][-1:]:

@@ -31,10 +31,10 @@ class PersistenceContract(ABC):
 
     @abstractmethod
     def open_state(self, name: str) -> PersistenceBase:
-        """Open a state, or close and reopen it as a restarted process would.
+        """Open a state store, or close and reopen it as a restarted process would.
 
         Args:
-            name: Identifies the state. It is empty on the first call with this name.
+            name: Identifies the store. The first call with a given name must return an empty store.
 
         Returns:
             The state under test.

@@ -330,7 +330,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         return self.peers[source].running.routing_id(target) if source in self.peers else None
 
     def _on_link_break(self, source: str, target: str) -> None:
-        """Notify a peer of a broken connection, but not always: safety must not depend on it."""
+        """Notify a peer of a broken connection with probability 0.7, because safety must not depend on it."""
         peer = self.peers.get(source)
         if peer is not None and peer.engine is not None and self._crash_random.random() < 0.7:
             peer.call_soon(lambda: peer.running.link_lost(target, peer.now()))

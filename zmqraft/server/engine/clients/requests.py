@@ -37,13 +37,13 @@ ACCEPT_AFTER = 0.2
 #: Limit on the bytes of uncommitted updates, in addition to `Limits.uncommitted_count_max`. It bounds the memory of a
 #: leader without a quorum.
 UNCOMMITTED_SIZE_MAX = 128 * 1024 * 1024
-#: Ratio of the total capacity for updates or reads to one client's quota. Quotas apply once half of it is in use.
+#: One client's quota of updates or reads is the total capacity divided by this. Quotas apply only under overload.
 _QUOTA_DIVISOR = 8
 #: Minimum seconds between warnings about rejected request ids.
 _REJECTION_LOG_INTERVAL = 10.0
 #: Minimum seconds between warnings about early eviction of request ids.
 _EVICTION_LOG_INTERVAL = 600.0
-#: The number of recent log timestamps that contribute to the window for new request ids.
+#: The number of recent request id timestamps from the log that `_acceptable_times` takes into account.
 _LOG_TIMES_MAX = 16
 
 #: Limit on pending reads. Further reads are dropped, and their clients retry.
@@ -104,7 +104,7 @@ class ClientRequests:
         self._streams = EntryStreams(log, settings, self.unread, dropped)
         self._waiting = WaitingUpdates()
         self._quotas = ClientQuotas()
-        #: Receives every message first and consumes the new updates; see `open_intake`.
+        #: The fast path for new updates. It sees every message before `handle` does; see `open_intake`.
         self.intake = self._new_intake()
         self.config_updates = ConfigUpdates(
             raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, zmq_raft_members
@@ -117,7 +117,7 @@ class ClientRequests:
         self._log_rejection_at = self._log_eviction_at = -math.inf
         # Recent timestamps of request ids in the leader's log, at most one per iteration.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
-        # The latest plausible time, as an offset from the monotonic clock. It is valid only in `_ceiling_term`.
+        # Upper bound for request id timestamps, as an offset from the monotonic clock. Valid only in `_ceiling_term`.
         self._ceiling_offset, self._ceiling_term = 0.0, -1
         # Scheduled "accepted" replies, in ascending order: (time, first index, last index).
         self._accept: deque[tuple[float, int, int]] = deque()
@@ -129,7 +129,7 @@ class ClientRequests:
         self.rejected = Counter(dict.fromkeys(_REJECTION_REASONS, 0))
         #: The number of linearizable reads served.
         self.read_count = 0
-        #: Whether requests for the leader are held until the next leader is known; see `hold`.
+        #: Whether leader-only requests are buffered until the next leader is known; see `hold`.
         self.is_holding = False
         self._held: list[tuple[bytes, bytes, Sequence[bytes]]] = []
         self._held_size = 0

@@ -1,7 +1,7 @@
 """Resumable, chunked transfer of a snapshot from the leader to a follower.
 
-Between zmqraft peers, the extended InstallSnapshot also carries metadata: the transferred bytes are the context
-(`zmqraft.storage.snapshot.context`) followed by the data.
+Between zmqraft peers, the extended InstallSnapshot also carries metadata: the transferred bytes are the metadata
+(`SnapshotContext`, encoded by `zmqraft.storage.snapshot.context`) followed by the data.
 
 A transfer is identified by its leader, term, index and size. A chunk of a different transfer is accepted only at offset
 0; otherwise the reply requests offset 0.
@@ -29,8 +29,8 @@ _CONTEXT_SIZE_MAX = 1 << 30
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
     """Return ``requests_expired_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
 
-    Without ``in_full``, the ids are declared evicted instead of listed, which saves space. Ids with future timestamps
-    are always listed, because the receiver would otherwise reject every update until that time.
+    If ``in_full`` is false, the ids are omitted to save space, and ``requests_expired_until`` is raised to cover them.
+    Ids with future timestamps are always listed: otherwise the receiver would reject every update until that time.
     """
     requests = log.request_index
     if in_full:
@@ -45,7 +45,7 @@ class OutgoingSnapshot:
     Args:
         snapshot: The snapshot to send.
         is_extended: Whether to use the extended InstallSnapshot, which requires a zmqraft follower.
-        requests_expired_until: A lower bound for the field of that name in the transferred context.
+        requests_expired_until: The minimum `SnapshotContext.requests_expired_until` to send.
 
     Raises:
         StorageError: The context cannot be read.
@@ -267,7 +267,7 @@ class IncomingSnapshot:
         context = SnapshotContext.unknown(max(now_seconds, self._log.request_index.newest_seconds or 0))
         if chunk.requests is not None:
             expired_until, request_ids = chunk.requests
-            # 0 would mean that the configuration is known.
+            # At least 1: on startup, a context without peers counts as an unknown configuration only if this is not 0.
             context = SnapshotContext(request_ids=request_ids, requests_expired_until=max(expired_until, 1))
         if chunk.configuration is not None:
             index, peers = chunk.configuration
