@@ -74,7 +74,7 @@ def test_failed_sync_stops_peer() -> None:
     leader = scenario.leader()
     scenario.update()
     ended: list[tuple[str, BaseException]] = []
-    scenario.cluster.on_end = lambda peer, failure: ended.append((peer.id, failure))
+    scenario.cluster.crash_handler = lambda peer, failure: ended.append((peer.id, failure))
     leader.disk.syncs_to_fail = 1
     scenario.client.update()
     scenario.cluster.run_until(lambda: ended)
@@ -120,7 +120,7 @@ def test_full_disk_stops_only_affected_peer(who: str) -> None:
     leader = scenario.leader()
     victim = leader if who == "leader" else next(p for p in scenario.cluster.peers.values() if p is not leader)
     ended: list[str] = []
-    scenario.cluster.on_end = lambda peer, failure: ended.append(peer.id)
+    scenario.cluster.crash_handler = lambda peer, failure: ended.append(peer.id)
     victim.disk.is_full = True
     for _ in range(400):
         scenario.update()
@@ -177,7 +177,7 @@ def test_power_cut_during_snapshot_installation() -> None:
             peer.wake()
         cluster.run(0.5)
         assert leader.log.first_index > 10
-        cluster.on_end = lambda peer, failure, cluster=cluster: cluster.start(peer.id)  # type: ignore[misc]
+        cluster.crash_handler = lambda peer, failure, cluster=cluster: cluster.start(peer.id)  # type: ignore[misc]
         cluster.start(victim.id)
         victim.disk.cut_after = cut_after
         scenario.update(5)
@@ -200,7 +200,7 @@ def test_power_cut_during_membership_change(who: str) -> None:
         victim = leader if who == "leader" else next(peer for peer in cluster.peers.values() if peer is not leader)
         ended: list[str] = []
 
-        cluster.on_end = lambda peer, failure, ended=ended: ended.append(peer.id)  # type: ignore[misc]
+        cluster.crash_handler = lambda peer, failure, ended=ended: ended.append(peer.id)  # type: ignore[misc]
         victim.disk.cut_after = cut_after
         scenario.client.change_members(["1", "2", "3", "4"])
         cluster.run_until(lambda ended=ended, scenario=scenario: ended or scenario.client.changes == 1)  # type: ignore[misc]

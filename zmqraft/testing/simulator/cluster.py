@@ -141,7 +141,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         # By peer id, then by identity and message id: the frames, and whether the request is a duplicate.
         self._requests: dict[str, dict[tuple[bytes, bytes], tuple[Sequence[bytes], bool]]] = defaultdict(dict)
         #: Called with the peer and the error when a peer crashes.
-        self.on_end: Callable[[SimulatedPeer, BaseException], None] = self._fail
+        self.crash_handler: Callable[[SimulatedPeer, BaseException], None] = self._fail
         #: Called with the peer and an operation name, such as ``"election"``, during that operation.
         self.on_operation: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
         #: Called with the peer and the error when a peer fails to start.
@@ -197,7 +197,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             except PowerCut as cut:
                 peer.stop()
                 peer.disk.power_cut(self._crash_random)
-                self.on_end(peer, cut)
+                self.crash_handler(peer, cut)
             except ZmqRaftError as error:
                 self.trace.note(self.now, f"{peer_id} fails to start: {error}")
                 peer.stop()
@@ -252,7 +252,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             peer.disk.power_cut(self._crash_random)
         else:
             peer.disk.kill()
-        self.on_end(peer, failure)
+        self.crash_handler(peer, failure)
 
     def _fail(self, peer: SimulatedPeer, failure: BaseException) -> None:
         if not isinstance(failure, PowerCut):

@@ -66,7 +66,7 @@ class Faults:
         self._waiting: list[tuple[str, int, float]] = []
         #: The client for membership changes, created on first use.
         self.operator: SimulatedClient | None = None
-        cluster.on_end = self._on_crash
+        cluster.crash_handler = self._on_crash
         cluster.on_start_failure = self._on_start_failure
         cluster.on_operation = self._on_operation
         for fault in faults:
