@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import shutil
 import subprocess
 import tempfile
@@ -24,6 +25,8 @@ from support.process import PYTHON, Process
 #: A run hangs if its timeline has no new event for this long. Each step has a shorter timeout of its own. The total
 #: duration is not limited, because faults wait for processes to start, which takes long on a slow machine.
 _STALL_TIMEOUT_S = 240.0
+#: A run keeps about two cores busy. With less, peers starve and miss their election timeouts.
+_JOBS = max(1, (os.cpu_count() or 1) // 2)
 _ATTEMPTS = 3
 _SHUTDOWN_S = 30.0
 
@@ -31,7 +34,7 @@ _SHUTDOWN_S = 30.0
 class Runs:
     """Execute ``jobs`` runs at a time, each in a subdirectory of ``directory``. Leaving ``with`` aborts them."""
 
-    def __init__(self, directory: Path, seconds: float, *, jobs: int = 2, proxies: bool = False) -> None:
+    def __init__(self, directory: Path, seconds: float, *, jobs: int = _JOBS, proxies: bool = False) -> None:
         self._directory = directory
         self._seconds = seconds
         reason = "requested with --proxies" if proxies else missing_for_network()
@@ -132,7 +135,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run's workload")
     parser.add_argument("--first-seed", type=int, default=1)
-    parser.add_argument("--jobs", type=int, default=2, help="number of concurrent runs")
+    parser.add_argument("--jobs", type=int, default=_JOBS, help="concurrent runs (default: one per two cores)")
     parser.add_argument("--proxies", action="store_true", help="use TCP proxies instead of network namespaces")
     parser.add_argument("--directory", type=Path, help="keeps the files of failed runs [default: temporary]")
     arguments = parser.parse_args()
