@@ -45,7 +45,8 @@ def processes_of(directory: Path) -> list[str]:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.parametrize("topology", [[], ["--proxies"]], ids=["namespaces", "proxies"])
 def test_leaves_no_processes_or_mounts(tmp_path: Path, topology: list[str], number: signal.Signals) -> None:
-    command = [sys.executable, "-c", CODE, "--runs", "3", "--seconds", "30", "--directory", str(tmp_path), *topology]
+    options = ["--runs", "3", "--jobs", "2", "--seconds", "30", "--directory", str(tmp_path), *topology]
+    command = [sys.executable, "-c", CODE, *options]
     with Process(*command) as process:
         # Wait for the peers and clients of two runs.
         wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
