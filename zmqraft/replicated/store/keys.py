@@ -1,0 +1,242 @@
+"""Order-preserving encoding of table keys, modeled on FoundationDB's tuple layer.
+
+Encoded keys sort as Python sorts the keys. Keys that Python cannot compare sort by their tags. Equal keys have the same
+encoding, and every key decodes to an equal value of the same type. That rules out float and bool: ``1``, ``1.0`` and
+``True`` are one key, so only one of these types can come back.
+
+A key is one tag byte and a body:
+
+- None has no body.
+- bytes and str (as UTF-8) follow as they are. Within a tuple, ``00`` is escaped as ``00 ff``, and ``00`` ends them.
+- An int has a length byte (``0x80 + n``, or ``0x7f - n`` if negative) and the low n bytes of its two's complement,
+  big-endian, with n as small as possible.
+- A UUID, date, datetime or timedelta is mapped to an int, and has the body of that int.
+- A tuple has its elements, each with its tag, and then ``00``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, date, datetime, timedelta
+from enum import Enum
+from numbers import Number
+from typing import Any, Final
+from uuid import UUID
+
+#: The maximum size of an encoded key.
+KEY_BYTES_MAX: Final = 64 * 1024
+_DEPTH_MAX: Final = 32
+_INT_BYTES_MAX: Final = 127
+_INT_LIMIT: Final = 1 << 8 * _INT_BYTES_MAX
+
+# The tags are part of the storage format. None of them may be 00 or ff.
+_END: Final = b"\x00"
+_NONE: Final = b"\x01"
+_BYTES: Final = b"\x02"
+_STR: Final = b"\x03"
+_TUPLE: Final = b"\x04"
+_INT: Final = b"\x05"
+_UUID: Final = b"\x06"
+_DATE: Final = b"\x07"
+_NAIVE_DATETIME: Final = b"\x08"
+_UTC_DATETIME: Final = b"\x09"
+_TIMEDELTA: Final = b"\x0a"
+_ESCAPED_END: Final = b"\x00\xff"
+
+_MICROSECOND: Final = timedelta(microseconds=1)
+_NAIVE_EPOCH: Final = datetime(1970, 1, 1)
+_UTC_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
+    _INT: int,
+    _UUID: lambda number: UUID(int=number),
+    _DATE: date.fromordinal,
+    _NAIVE_DATETIME: lambda number: _NAIVE_EPOCH + number * _MICROSECOND,
+    _UTC_DATETIME: lambda number: _UTC_EPOCH + number * _MICROSECOND,
+    _TIMEDELTA: lambda number: number * _MICROSECOND,
+}
+
+_SUPPORTED: Final = (str, bytes, int, UUID, datetime, date, timedelta, tuple)
+#: The first match applies.
+_REMEDIES: Final = (
+    (Enum, "use its .value"),
+    (bool, "use int(x), because True and 1 would be the same key"),
+    (float, "scale it to an int, as in round(x * 1000), because 1.0 and 1 would be the same key"),
+    (tuple, "use tuple(x)"),
+    (_SUPPORTED, "convert it to its base class, because a subclass cannot be restored"),
+    (object, "convert it to a supported type"),
+)
+
+
+def encode_key(key: object) -> bytes:
+    """Return the encoding of a key that is to be stored.
+
+    Args:
+        key: A str, bytes, int, None, UUID, date, naive or UTC datetime, timedelta, or a tuple of keys. No subclasses.
+
+    Raises:
+        TypeError: The key or one of its elements has another type.
+        ValueError: The key is too large or too deeply nested, or has a datetime that would not come back the same.
+    """
+    if type(key) is str:
+        data = _STR + key.encode("utf-8", "surrogatepass")
+    elif type(key) is bytes:
+        data = _BYTES + key
+    else:
+        data = _encode(key, 0)
+    if len(data) > KEY_BYTES_MAX:
+        raise ValueError(f"a table key has {len(data)} bytes, but the limit is {KEY_BYTES_MAX}: use a hash of it")
+    return data
+
+
+def decode_key(data: bytes) -> Any:
+    """Return the key that `encode_key` encoded.
+
+    Raises:
+        ValueError: The data is malformed.
+    """
+    tag = data[:1]
+    if tag == _STR:
+        return data[1:].decode("utf-8", "surrogatepass")
+    if tag == _BYTES:
+        return data[1:]
+    try:
+        key, end = _decode(data, 0, 0)
+    except (LookupError, OverflowError, ValueError) as error:
+        raise ValueError(f"malformed table key {data[:40]!r}") from error
+    if end != len(data):
+        raise ValueError(f"malformed table key {data[:40]!r}")
+    return key
+
+
+def lookup_key(key: object) -> bytes | None:
+    """Return the encoding of the supported key that equals this one, or None if there is none.
+
+    This is for reads. As in a dict, ``2.0`` finds ``2``, and a StrEnum member or a NamedTuple finds its plain equal.
+
+    Raises:
+        TypeError: The key is unhashable.
+    """
+    try:
+        return encode_key(key)
+    except (TypeError, ValueError):
+        pass
+    hash(key)
+    try:
+        plain = _to_plain(key, 0)
+        return encode_key(plain) if plain == key else None
+    except (ArithmeticError, TypeError, ValueError):
+        return None
+
+
+def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> tuple[bytes, bytes]:
+    """Return the bounds ``start <= encoded < stop`` of all keys that start with a prefix.
+
+    A str or bytes prefix matches keys of that type, and a tuple matches whole leading elements of tuples. As in
+    `lookup_key`, equal values of other types match, too.
+
+    Raises:
+        TypeError: The prefix is not a str, bytes or tuple, or no supported key equals one of its elements.
+        ValueError: As for `encode_key`.
+    """
+    if not isinstance(prefix, str | bytes | tuple):
+        raise TypeError(f"a key prefix must be a str, bytes or tuple, not {type(prefix).__name__}")
+    # If there is no equal key, `encode_key` raises the error that says why.
+    start = lookup_key(prefix) or encode_key(prefix)
+    if isinstance(prefix, tuple):
+        # This also excludes keys in which the last string of the prefix continues with an escaped 00.
+        return start[:-1], start[:-1] + b"\xff"
+    stem = start.rstrip(b"\xff")
+    return start, stem[:-1] + bytes([stem[-1] + 1])
+
+
+def _encode(key: Any, depth: int) -> bytes:
+    """Return the self-delimiting encoding of a key that is inside ``depth`` tuples."""
+    kind = type(key)
+    if kind is int:
+        return _INT + _encode_int(key)
+    if kind is str:
+        return _STR + str.encode(key, "utf-8", "surrogatepass").replace(_END, _ESCAPED_END) + _END
+    if kind is tuple:
+        if depth == _DEPTH_MAX:
+            raise ValueError(f"a table key has more than {_DEPTH_MAX} levels of tuples: flatten it")
+        return _TUPLE + b"".join([_encode(element, depth + 1) for element in key]) + _END
+    if kind is bytes:
+        return _BYTES + bytes.replace(key, _END, _ESCAPED_END) + _END
+    if key is None:
+        return _NONE
+    if kind is UUID:
+        return _UUID + _encode_int(key.int)
+    if kind is datetime:
+        return _encode_datetime(key)
+    if kind is date:
+        return _DATE + _encode_int(key.toordinal())
+    if kind is timedelta:
+        return _TIMEDELTA + _encode_int(key // _MICROSECOND)
+    remedy = next(text for kinds, text in _REMEDIES if isinstance(key, kinds))
+    raise TypeError(
+        f"a table key cannot be or contain a value of type {kind.__name__}: {remedy}. "
+        "Supported types are str, bytes, int, None, UUID, date, datetime, timedelta, and tuples of these"
+    )
+
+
+def _encode_int(number: int) -> bytes:
+    size = ((~number if number < 0 else number).bit_length() + 7) // 8
+    if size > _INT_BYTES_MAX:
+        raise ValueError(f"an int in a table key has more than {8 * _INT_BYTES_MAX} bits: use bytes")
+    # Adding a negative number borrows from the length byte, which makes it 0x7f - size.
+    return ((0x80 + (-size if number < 0 else size) << 8 * size) + number).to_bytes(size + 1)
+
+
+def _encode_datetime(key: datetime) -> bytes:
+    if key.tzinfo is None and not key.fold:
+        return _NAIVE_DATETIME + _encode_int((key - _NAIVE_EPOCH) // _MICROSECOND)
+    if key.tzinfo == UTC:
+        return _UTC_DATETIME + _encode_int((key - _UTC_EPOCH) // _MICROSECOND)
+    raise ValueError(f"{key!r} would lose its time zone or fold in a table key: use x.astimezone(datetime.UTC)")
+
+
+def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
+    """Return the self-delimiting key at an offset, and the offset of its end, which is too large if it is truncated."""
+    tag = data[offset : offset + 1]
+    offset += 1
+    if tag in (_STR, _BYTES):
+        end = data.index(_END, offset)
+        while data.startswith(_ESCAPED_END, end):
+            end = data.index(_END, end + 2)
+        body = data[offset:end].replace(_ESCAPED_END, _END)
+        return body.decode("utf-8", "surrogatepass") if tag == _STR else body, end + 1
+    if tag == _TUPLE and depth < _DEPTH_MAX:
+        elements = []
+        while data[offset]:
+            element, offset = _decode(data, offset, depth + 1)
+            elements.append(element)
+        return tuple(elements), offset + 1
+    if tag == _NONE:
+        return None, offset
+    negative = data[offset] < 0x80
+    size = 0x7F - data[offset] if negative else data[offset] - 0x80
+    end = offset + 1 + size
+    return _FROM_INT[tag](int.from_bytes(data[offset + 1 : end]) - (negative << 8 * size)), end
+
+
+def _to_plain(key: Any, depth: int) -> Any:
+    """Return the only supported key that might equal this one, or else the key itself."""
+    if isinstance(key, str):
+        return str.__str__(key)
+    if isinstance(key, bytes | memoryview):
+        return bytes(memoryview(key))
+    if isinstance(key, tuple) and depth < _DEPTH_MAX:
+        return tuple(_to_plain(element, depth + 1) for element in key)
+    if isinstance(key, UUID):
+        return UUID(int=key.int)
+    if isinstance(key, datetime):
+        naive = datetime(key.year, key.month, key.day, key.hour, key.minute, key.second, key.microsecond)
+        offset = key.utcoffset()
+        return naive if offset is None else (naive - offset).replace(tzinfo=UTC)
+    if isinstance(key, date):
+        return date(key.year, key.month, key.day)
+    if isinstance(key, timedelta):
+        return timedelta(key.days, key.seconds, key.microseconds)
+    real = getattr(key, "real", None) if isinstance(key, Number) else None
+    # Without the bounds, int(Decimal("1e999999999")) would take hours.
+    return int(real) if real is not None and -_INT_LIMIT <= real < _INT_LIMIT else key
