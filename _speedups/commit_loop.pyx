@@ -424,6 +424,8 @@ cdef class Intake:
     cdef uint64_t _seen[1 << SEEN_BITS]
     #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
     cdef readonly list denied
+    #: The sender's key for each message that the last `drain` returned, if it was given ``allows``.
+    cdef readonly list sender_keys
     cdef Py_ssize_t _unauthenticated_count
     # The key most recently authorized for updates in the current `drain`.
     cdef bytes _writer
@@ -440,6 +442,7 @@ cdef class Intake:
         self._builder = BatchBuilder()
         self._first_index = 1
         self.denied = []
+        self.sender_keys = []
         self.new_connections = []
         self.flood_source = -1
         self._grow()
@@ -659,6 +662,7 @@ cdef class Intake:
         self._others_size = self._unauthenticated_count = self.flood_count = 0
         self.flood_source = -1
         self.denied = []
+        self.sender_keys = []
         self.new_connections = []
         self._writer = None
         while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
@@ -688,6 +692,8 @@ cdef class Intake:
                     self.flood_source = _source_of(&parts[0])
                 else:
                     others.append(self._read_rest(handle, parts, count, more, message_size_max))
+                    if allows is not None:
+                        self.sender_keys.append(_key_of(&parts[0]))
             finally:
                 for position in range(count):
                     msg_close(&parts[position])
@@ -794,6 +800,12 @@ cdef int _source_of(zmqraft_msg_t *message) except? -2:
     """Return the file descriptor of a message's connection, or -1 if there is none."""
     cdef const char *descriptor = msg_gets(message, "__fd")
     return -1 if descriptor is NULL else int(descriptor)
+
+
+cdef str _key_of(zmqraft_msg_t *message):
+    """Return the public key of a message's connection, or "" if there is none."""
+    cdef const char *user = msg_gets(message, "User-Id")
+    return "" if user is NULL else user.decode("utf-8", "replace")
 
 
 cdef inline Py_ssize_t _cost(zmqraft_msg_t *message) noexcept:

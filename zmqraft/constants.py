@@ -90,6 +90,12 @@ DISK_NOTICE: Final = b"zmqraft.disk"
 
 #: Extension: a read-only query of a peer's replicated objects.
 OBJECT_QUERY: Final = b"replicated"
+#: Extension: calls of commands of the replicated objects.
+OBJECT_CALL: Final = b"replicated.call"
+#: Extension: a message between the replicated objects of two peers.
+OBJECT_ANNOUNCE: Final = b"replicated.announce"
+#: The message types that an exclusive state machine receives together with the caller's identity.
+OBJECT_TYPES: Final = frozenset({OBJECT_QUERY, OBJECT_CALL, OBJECT_ANNOUNCE})
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"

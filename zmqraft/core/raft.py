@@ -927,6 +927,9 @@ class Raft:
     def request_commit_notice(self, peer_id: str, index: int) -> None:
         """Notify a follower as soon as ``index`` is committed, because its application is waiting for that entry."""
         if (progress := self.progress.get(peer_id)) is not None:
+            if progress.awaited_index <= progress.commit_sent < index:
+                # The entry may be committed already, so cancel the delay of a planned notice.
+                progress.notice_at -= self._timing.commit_notice
             progress.awaited_index = max(progress.awaited_index, index)
 
     def heartbeat_deadline(self, now: float) -> float:

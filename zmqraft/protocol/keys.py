@@ -35,6 +35,19 @@ class KeyRole(enum.IntEnum):
     PEER = 4
 
 
+class Caller(NamedTuple):
+    """The identity of an authenticated connection."""
+
+    #: The public key, or "" on a connection without keys.
+    key: str
+    #: The label in the authorized keys, or the member's id, or "".
+    name: str
+    role: KeyRole
+
+
+#: The caller on a connection without keys.
+ANONYMOUS = Caller("", "", KeyRole.PEER)
+
 #: The roles that a file can grant. The peer role comes only from the cluster configuration.
 _ROLES = {role.name.lower(): role for role in KeyRole if role is not KeyRole.PEER}
 

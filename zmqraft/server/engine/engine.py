@@ -26,13 +26,14 @@ from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
 from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
-from zmqraft.errors import InvariantError, RemoteProtocolError
+from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
+from zmqraft.protocol.keys import ANONYMOUS, Caller
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients._commit_loop import split_entries
 from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue
 from zmqraft.server.engine.clients.config_updates import ConfigChange
-from zmqraft.server.engine.clients.requests import ClientRequests
+from zmqraft.server.engine.clients.requests import ClientRequests, ReadCallback
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.disk_space import DiskMonitor
 from zmqraft.server.engine.fast_path import FastPath, deadline_of, has_to_send, take_append, take_reply
@@ -57,7 +58,8 @@ _FRAMES_MIN = 4
 _SENDER_SIZE_MAX = 40
 _NO_LEADER = (None, 0)
 #: Message types that do not suspend the fast path.
-_FAST_PATH_TYPES = (
+_FAST_PATH_TYPES = {
+    *constants.OBJECT_TYPES,
     constants.REQUEST_UPDATE,
     constants.APPEND_ENTRIES,
     constants.PACKED_APPEND,
@@ -67,9 +69,13 @@ _FAST_PATH_TYPES = (
     constants.REQUEST_ENTRIES,
     constants.REQUEST_LOG_INFO,
     constants.UPDATES,
-)
+}
+#: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
+_OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
 MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], None]
+#: Handler for requests to an exclusive state machine. Like `MessageHandler`, with the caller as the last argument.
+RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], None]
 
 
 class Changes(NamedTuple):
@@ -105,6 +111,7 @@ class Engine:
         random: The source of all randomness.
         run_id: A random id of this process, by which other peers detect two processes with the same data.
         on_message: Handler for message types that the engine does not handle.
+        on_request: Handler for `constants.OBJECT_TYPES`. Given if and only if the state machine is exclusive.
         limits: Internal limits, which tests lower.
 
     Raises:
@@ -123,6 +130,7 @@ class Engine:
         random: Random,
         run_id: bytes = b"",
         on_message: MessageHandler | None = None,
+        on_request: RequestHandler | None = None,
         limits: Limits | None = None,
     ) -> None:
         self.settings = settings
@@ -130,6 +138,11 @@ class Engine:
         self.log = log
         self._persistence = persistence
         self._on_message = on_message
+        self._on_request = on_request
+        #: Whether the state machine is the only writer of the log; see `append_local`.
+        self.is_exclusive = on_request is not None
+        #: Whether the state machine has queued entries or reads since the current iteration began.
+        self.needs_iteration = False
         self._random = random
         # Even with a seeded ``random``, two processes must not share an incarnation or a routing id.
         self._nonces = Random(run_id + random.randbytes(8))
@@ -157,6 +170,7 @@ class Engine:
             limits,
             self.zmq_raft_members,
             self._poll_report,
+            is_exclusive=self.is_exclusive,
         )
         #: Flow control for replies. The host sends replies through it, and also reports its own replies to it.
         self.unread = clients.unread
@@ -227,6 +241,8 @@ class Engine:
 
         Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
         """
+        if self.is_exclusive:
+            return []
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
         if self._outbound.queries_all == all(members.values()):
             self._outbound.queries_all = not self._outbound.queries_all
@@ -276,6 +292,8 @@ class Engine:
 
     def next_deadline(self, now: float) -> float:
         """Return when the next iteration is due if no message arrives first."""
+        if self.needs_iteration:
+            return now
         if self.transfer.notice_sent:
             return self.transfer.next_deadline(now)
         writer = self.writer
@@ -325,8 +343,53 @@ class Engine:
         elif self.accepts_local_updates:
             self._outbound.forward(updates)
 
-    def receive_request(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float) -> bool:
+    def append_local(self, term: int, payloads: Sequence[bytes]) -> int | None:
+        """Append entries of an exclusive state machine to this leader's log, either all of them or none.
+
+        Accepted entries keep their indexes unless this peer loses leadership. They are never forwarded or retried.
+
+        Args:
+            term: The term in which the entries were computed.
+            payloads: The data of consecutive STATE entries.
+
+        Returns:
+            The index of the last entry. None if this peer is not the leader of ``term``, is transferring leadership, is
+            low on disk space (see `append_refusal`), or has too much uncommitted data.
+
+        Raises:
+            LocalProtocolError: There are no payloads, or one is empty or exceeds ``max_log_entry_data_size``.
+        """
+        size_max = self.settings.max_log_entry_data_size
+        if not payloads or not all(0 < len(payload) <= size_max for payload in payloads):
+            raise LocalProtocolError(f"expected payloads of 1 to {size_max} bytes, not {[*map(len, payloads)]}")
+        if not self.raft.is_leader or term != self.raft.current_term or self.transfer.in_progress:
+            return None
+        index = self._clients.append_local(payloads)
+        self.needs_iteration |= index is not None
+        return index
+
+    @property
+    def append_refusal(self) -> str | None:
+        """The explanation for clients while this leader refuses entries for lack of disk space, or None."""
+        return self._clients.rejection_reason
+
+    def begin_read(self, callback: ReadCallback) -> None:
+        """Begin a linearizable read for the state machine (ReadIndex; thesis §6.4).
+
+        Args:
+            callback: Called once, unless the peer stops first. It receives the read index when a quorum has confirmed
+                this peer's leadership, or None if leadership is lost. If this peer is not the leader or is overloaded,
+                it receives None before this method returns.
+        """
+        self.needs_iteration |= self.raft.is_leader
+        self._clients.begin_read(callback)
+
+    def receive_request(
+        self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None = ANONYMOUS
+    ) -> bool:
         """Handle a message that the intake declined, as returned by `Intake.drain`. Drop it if it is malformed.
+
+        ``caller`` is the identity of the connection, or None if its key has just been revoked.
 
         Returns whether an iteration is needed. After an idle heartbeat, the host only has to send the reply.
         """
@@ -337,7 +400,7 @@ class Engine:
             self._clients.replies.append(reply)
         else:
             try:
-                self._dispatch(frames, entries, now)
+                self._dispatch(frames, entries, now, caller)
             except RemoteProtocolError as error:
                 self._drop("malformed message", error)
                 self.malformed[frames[0]] += 1
@@ -352,7 +415,7 @@ class Engine:
             or raft.is_leader
         )
 
-    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float) -> None:
+    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> None:
         if len(frames) == 1:
             self._drop("oversized message", None)
             return
@@ -371,6 +434,13 @@ class Engine:
             if is_peer_connection(identity):
                 response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
                 self._clients.replies.append([identity, message_id, *response])
+        elif self._on_request is not None and message_type in constants.OBJECT_TYPES:
+            if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _OBJECT_FRAMES_MAX:
+                raise RemoteProtocolError(f"a message of type {message_type!r} cannot have {len(frames)} frames")
+            if caller is None:
+                self._drop("not allowed", None)
+            else:
+                self._pass_on(self._on_request, frames, caller)
         elif message_type == constants.BOOTSTRAP:
             reason = self.admission.override(now)
             response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)
@@ -385,15 +455,20 @@ class Engine:
         elif not self._clients.handle(identity, message_id, frames[2:], now):
             if self._on_message is None:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
-            # The status is exempt from flow control: it is small, and operators need it most during an incident.
-            if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
-                try:
-                    self._on_message((identity, message_id), message_type, frames[_FRAMES_MIN:])
-                except RemoteProtocolError as error:
-                    # Not counted against the client, because the state machine may be at fault.
-                    self._drop("malformed message", error)
-            else:
-                self._drop("too many unread replies", None)
+            self._pass_on(self._on_message, frames)
+
+    def _pass_on(self, handler: Callable[..., None], frames: Sequence[bytes], *arguments: object) -> None:
+        """Pass a message to a handler of the host, unless its sender has too many unread replies."""
+        identity, message_id, message_type = frames[:3]
+        # The status is exempt from flow control: it is small, and operators need it most during an incident.
+        if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
+            try:
+                handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
+            except RemoteProtocolError as error:
+                # Not counted against the client, because the state machine may be at fault.
+                self._drop("malformed message", error)
+        else:
+            self._drop("too many unread replies", None)
 
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""
@@ -511,7 +586,7 @@ class Engine:
 
         A leader replicates its new entries in parallel with writing them (thesis §10.2.1).
         """
-        self._is_synced = False
+        self._is_synced = self.needs_iteration = False
         raft, fast_path, outbound = self.raft, self.fast_path, self._outbound
         if now >= fast_path.tick_at or now >= fast_path.until:
             self._tick(now, wall_seconds)

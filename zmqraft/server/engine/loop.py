@@ -84,7 +84,7 @@ class HostLoop:
     def begin(self) -> bool:
         """Receive messages, and begin an iteration if necessary. Return whether an iteration has begun."""
         engine, host = self._engine, self._host
-        has_work = host.receive(self.deadline)
+        has_work = host.receive(self.deadline) or engine.needs_iteration
         self._started_at = now = host.now()
         is_due = now >= self.deadline
         if is_due and not has_work and now < min(self._host_deadline, self.deadline + _STALL_THRESHOLD):

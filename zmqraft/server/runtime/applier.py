@@ -73,9 +73,12 @@ class Applier:
         """Whether `submit` may be called."""
         return self._thread is None or self._thread.queued_count < _QUEUE_MAX
 
-    def submit(self, batch: EntryBatch, term: int) -> None:
-        """Apply a batch."""
-        self._run(self._apply, batch, term)
+    def submit(self, batch: EntryBatch, term: int, *, inline: bool = False) -> None:
+        """Apply a batch. With ``inline``, apply it in the calling thread; the applier thread must then be idle."""
+        if inline:
+            self._apply(batch, term)
+        else:
+            self._run(self._apply, batch, term)
 
     def restore(self, snapshot: SnapshotBase) -> None:
         """Restore the state machine from a snapshot, after all previously submitted batches."""

@@ -36,6 +36,7 @@ from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.server.runtime.applier import CaptureHandler
 from zmqraft.storage import SnapshotFile
 
@@ -108,11 +109,15 @@ _Steps = Generator["Callable[[], Any] | None", Any, int]
 class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
-    Only `request` and `close` may be called from other threads.
+    Only `request` and `close` may be called from other threads. An ``exclusive`` state machine can trigger and defer
+    compactions.
     """
 
-    def __init__(self, settings: Settings, engine: Engine, log: LogBase) -> None:
+    def __init__(
+        self, settings: Settings, engine: Engine, log: LogBase, exclusive: ExclusiveStateMachine | None = None
+    ) -> None:
         self._id = settings.id
+        self._exclusive = exclusive
         self._compact = settings.data.compact
         self._external_path = settings.data.compact_install_path
         self._engine = engine
@@ -260,7 +265,7 @@ class Compactor:
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
-        return None
+        return None if self._exclusive is None else self._exclusive.retention_reason(index)
 
     def _lagging_consumers(self, index: int) -> list[str]:
         """Return the consumers that need entries up to ``index``, or [] if the retention limit is exceeded."""
@@ -273,6 +278,8 @@ class Compactor:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
         if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
+        if self._exclusive is not None and self._exclusive.wants_snapshot():
+            return True
         if compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries:
             return True
         return compact.after_bytes is not None and log.size_between(log.first_index, applied) >= compact.after_bytes

@@ -27,14 +27,16 @@ from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import HostLoop
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
-from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, CapturedState, CaptureHandler, restore_state
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import LocalUpdates
@@ -284,6 +286,18 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     async def __aexit__(self, *_: object) -> None:
         await asyncio.to_thread(self.close)
 
+    def now(self) -> float:
+        """Return the peer's monotonic time, in seconds."""
+        return time.monotonic()
+
+    def wall_seconds(self) -> float:
+        """Return the peer's Unix time."""
+        return time.time()
+
+    def in_peer_thread(self) -> bool:
+        """Return whether the caller runs in the peer's thread."""
+        return threading.current_thread() is self._thread
+
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first."""
         self._host.call_soon(callback)
@@ -509,6 +523,9 @@ class _PeerThread:
         self._peer = peer
         self._settings = settings
         self._state_machine = machine
+        self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
+        if exclusive is not None:
+            exclusive.check_log(log)
         restore_state(machine, log.snapshot)
         self.engine = Engine(
             settings,
@@ -519,12 +536,13 @@ class _PeerThread:
             random=random,
             run_id=os.urandom(8),
             on_message=self._on_message,
+            on_request=None if exclusive is None else self._on_message,
         )
         self._access: Access | None = None
         if settings.keys is not None:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
             self._update_member_keys()
-        self.compactor = Compactor(settings, self.engine, log)
+        self.compactor = Compactor(settings, self.engine, log, exclusive)
         self.transfers = TransferRequests(self.engine.raft, self.engine.transfer)
         self.local_updates = LocalUpdates(settings, self.engine.last_applied, lambda: self.engine.cluster_id)
         self._sockets = sockets = PeerSockets(settings, self.engine, self._access, self._run_callbacks)
@@ -550,6 +568,8 @@ class _PeerThread:
         #: Entries that predate the start are not published. Subscribers fetch them if necessary.
         self._published_index = log.last_index
         self._is_preallocating = False
+        # Whether the applier thread has been asked for a snapshot, and has not delivered it yet.
+        self._is_capturing = False
         # The last log index at the end of the previous iteration.
         self._previous_index = log.last_index
         # Deadlines for the periodic work in `tick`.
@@ -564,14 +584,17 @@ class _PeerThread:
     def send_soon(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
         message = [*route, *frames]
         self.engine.unread.add_pending(route[0], sum(map(len, frames)))
-        self.call_soon(lambda: self._messages.append(message))
+        if self._peer.in_peer_thread():
+            self._messages.append(message)
+        else:
+            self.call_soon(lambda: self._messages.append(message))
 
     def _run_callbacks(self) -> bool:
         """Run the scheduled callbacks. Return whether clients now require a full iteration."""
         self._next_tick = -math.inf
         for _ in range(len(self._calls)):
             self._calls.popleft()()
-        return self.engine.has_client_work
+        return self.engine.has_client_work or len(self._messages) > 0
 
     # --- lifecycle --------------------------------------------------------------------------------------------------
 
@@ -641,8 +664,10 @@ class _PeerThread:
         if len(replies):
             replies.flush(self._sockets.router, self._send_tracked)
 
-    def _on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        """Respond to a status request, or pass a message to the state machine.
+    def _on_message(
+        self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller | None = None
+    ) -> None:
+        """Respond to a status request, or pass a message to the state machine. Only object requests have a ``caller``.
 
         Unexpected exceptions do not stop the peer, because any client with the secret could trigger them.
 
@@ -657,7 +682,9 @@ class _PeerThread:
                 raise RemoteProtocolError(f"the status is not available: {error!r}") from error
             return
         try:
-            if self._publisher is not None and message_type == REQUEST_BROADCAST_URL:
+            if self._exclusive is not None and caller is not None:
+                self._exclusive.on_request(route, message_type, frames, caller)
+            elif self._publisher is not None and message_type == REQUEST_BROADCAST_URL:
                 self._publisher.on_message(route, message_type, frames)
             else:
                 self._state_machine.on_message(route, message_type, frames)
@@ -711,7 +738,14 @@ class _PeerThread:
     def apply(self, batch: EntryBatch, term: int) -> None:
         if self._publisher is not None:
             self._unpublished.append(batch)
-        self._applier.submit(batch, term)
+        # The applier thread is idle once this thread has received the results of all its work.
+        inline = (
+            self._exclusive is not None
+            and batch.size <= self._exclusive.inline_size_max
+            and batch.first_index == self.engine.last_applied + 1
+            and not self._is_capturing
+        )
+        self._applier.submit(batch, term, inline=inline)
 
     def _on_applied(self, index: int) -> None:
         self.engine.on_apply(index)
@@ -719,12 +753,15 @@ class _PeerThread:
             self._publish(self._publisher, index)
 
     def _on_applied_in_thread(self, index: int) -> None:
-        """Report progress from the applier thread.
+        """Report progress from the applier thread, or from a batch that was applied inline.
 
         Once everything is applied, a full iteration may be unnecessary; see `Engine.has_client_work`.
         """
-        self._calls.append(lambda: self._on_applied(index))
-        self.wake(index < self.engine.raft.commit_index)
+        if self._peer.in_peer_thread():
+            self._on_applied(index)
+        else:
+            self._calls.append(lambda: self._on_applied(index))
+            self.wake(index < self.engine.raft.commit_index)
 
     def _publish(self, publisher: BroadcastStateMachine, index: int) -> None:
         """Publish the entries up to ``index`` if this peer is the leader."""
@@ -768,6 +805,8 @@ class _PeerThread:
             if self._publisher is not None:
                 self._publisher.on_role_change(raft.role.value, raft.current_term)
             self._peer.emit("state", raft.role.value, raft.current_term)
+        if self._exclusive is not None:
+            self._exclusive.on_leader_change()
 
     def _update_member_keys(self) -> None:
         """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
@@ -775,7 +814,11 @@ class _PeerThread:
             keys, members = self._access.keys, {*self.engine.members(time.monotonic())}
             is_member = any(peer_id == self._settings.id for peer_id, _ in members)
             keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
-            keys.learners = self._settings.keys_of(self.engine.learners(time.monotonic()).items())
+            learners = self.engine.learners(time.monotonic()).items()
+            keys.learners = self._settings.keys_of(learners)
+            self._access.peer_ids = {keys.public: self._settings.id} | {
+                key: peer[0] for peer in [*learners, *members] for key in self._settings.keys_of([peer])
+            }
             self._access.update_roles()
             moved, configuration = self._settings.moved_urls, self.engine.raft.configuration
             if moved and not configuration.is_joint:
@@ -793,10 +836,17 @@ class _PeerThread:
             self._is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
             self._prealloc_thread.submit(log.preallocate, self._on_preallocated, self._on_preallocated)
-        if now < self._next_tick:
-            return self._next_tick
+        deadline = self._next_tick if now < self._next_tick else self._maintain(now)
+        if self._exclusive is not None and (due := self._exclusive.tick(now)) is not None:
+            deadline = min(deadline, due)
+        if self._messages:
+            self.reply(ReplyQueue())
+        return deadline
+
+    def _maintain(self, now: float) -> float:
+        """Run the periodic work, and return the deadline for the next run."""
         self._next_tick = now + _TICK_INTERVAL
-        self.prune_index = log.prune_index
+        self.prune_index = self.engine.log.prune_index
         limits_deadline = self._sockets.enforce_limits(now)
         if (authenticator := self._sockets.authenticator) is not None and now >= self._next_key_check:
             self._next_key_check = now + _KEYS_INTERVAL
@@ -805,7 +855,8 @@ class _PeerThread:
             if authenticator.rejected:
                 self.engine.dropped["refused connection"] = authenticator.rejected
         self.transfers.tick(now)
-        deadlines = [self._state_machine.tick(now), self._publisher.tick(now) if self._publisher is not None else None]
+        deadlines = [self._state_machine.tick(now) if self._exclusive is None else None]
+        deadlines += [self._publisher.tick(now) if self._publisher is not None else None]
         deadlines += [self.compactor.tick(now), limits_deadline, now + _IDLE_INTERVAL]
         deadline = min(due for due in deadlines if due is not None)
         self._next_tick = min(self._next_tick, deadline)
@@ -817,7 +868,12 @@ class _PeerThread:
     # --- CompactionHost ---------------------------------------------------------------------------------------------
 
     def capture_snapshot(self, on_captured: CaptureHandler) -> None:
-        self._applier.capture_snapshot(lambda index, state: self.call_soon(lambda: on_captured(index, state)))
+        def deliver(index: int, state: CapturedState | BaseException) -> None:
+            self._is_capturing = False
+            on_captured(index, state)
+
+        self._is_capturing = True
+        self._applier.capture_snapshot(lambda index, state: self.call_soon(lambda: deliver(index, state)))
 
     def in_background(
         self, work: Callable[[], _Result], on_done: Callable[[_Result], None], on_error: Callable[[BaseException], None]

@@ -19,6 +19,7 @@ from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.errors import CorruptionError, PeerFailedError, StorageError, shown
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.request_id import request_id_to_base64
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM
 from zmqraft.storage.fs.failure import describe, wrap_os_errors
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
@@ -72,13 +73,15 @@ class SkippedEntries:
 class GuardedStateMachine(StateMachineBase):
     """Wraps a state machine, masking skipped entries and identifying the entry that causes a failure.
 
-    ``directory`` is the peer's data directory.
+    ``directory`` is the peer's data directory. No entry of an exclusive state machine is ever skipped, because the
+    later entries depend on it.
     """
 
     def __init__(self, machine: StateMachineBase, directory: Path) -> None:
         self._machine = machine
         self._directory = directory
-        self._skipped = SkippedEntries.load(directory)
+        self._is_exclusive = isinstance(machine, ExclusiveStateMachine)
+        self._skipped = SkippedEntries(directory) if self._is_exclusive else SkippedEntries.load(directory)
 
     @property
     def last_applied(self) -> int:
@@ -134,6 +137,8 @@ class GuardedStateMachine(StateMachineBase):
 
     def _explain(self, entries: EntryBatch, reason: str) -> str:
         first, last = entries.first_index, entries.last_index
+        if self._is_exclusive:
+            return f"the state machine failed on the entries {first} to {last}: {reason}"
         self._set_suspects(first, last)
         if len(entries) > 1:
             return (

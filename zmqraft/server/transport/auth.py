@@ -20,7 +20,7 @@ import zmq
 
 from zmqraft import constants
 from zmqraft.errors import ConfigurationError, PeerFailedError
-from zmqraft.protocol.keys import KeyRole, Keys, check_private, file_version, read_authorized_keys
+from zmqraft.protocol.keys import Caller, KeyRole, Keys, check_private, file_version, read_authorized_keys
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 
@@ -57,13 +57,13 @@ _REPORT_INTERVAL = 3600.0
 
 def role_for(message_type: bytes, frame_count: int) -> KeyRole:
     """Return the role that a message requires. ``frame_count`` includes the routing id."""
-    if frame_count > _CLIENT_FRAMES.get(message_type, frame_count):
+    if frame_count > _CLIENT_FRAMES.get(message_type, frame_count) or message_type == constants.OBJECT_ANNOUNCE:
         return KeyRole.PEER
     if message_type in _READ_ONLY:
         return KeyRole.READER
     if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP):
         return KeyRole.ADMIN
-    if message_type in (constants.CONSUMER_UPDATE, constants.UPDATES):
+    if message_type in (constants.OBJECT_CALL, constants.CONSUMER_UPDATE, constants.UPDATES):
         return KeyRole.WRITER
     # All remaining extensions are peer-to-peer messages.
     is_extension = message_type.startswith(constants.CAPABILITIES)
@@ -88,6 +88,8 @@ class Access:
         self._plain = {"": (KeyRole.PEER, "")} if allow_plaintext else {}
         #: ``(role, name)`` by public key.
         self.roles: dict[str, tuple[KeyRole, str]] = {}
+        #: The ids of the members and learners, by public key.
+        self.peer_ids: dict[str, str] = {}
         self._lock = threading.Lock()
         self._authorized: dict[str, tuple[KeyRole, str]] | None = None
         # The file version that was last loaded.
@@ -139,6 +141,13 @@ class Access:
         """Return whether a key is authorized to send a message."""
         role, _ = self.roles.get(key, (0, ""))
         return role >= role_for(message_type, frame_count)
+
+    def identify(self, key: str) -> Caller | None:
+        """Return the identity of a key, or None if it is not authorized."""
+        if (found := self.roles.get(key)) is None:
+            return None
+        role, name = found
+        return Caller(key, name or self.peer_ids.get(key, ""), role)
 
     def explain(self, key: str, message_type: bytes, frame_count: int) -> str:
         """Return the reason why a message is denied."""

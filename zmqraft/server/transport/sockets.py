@@ -18,6 +18,7 @@ import zmq
 
 from zmqraft.core.raft import Role
 from zmqraft.protocol.connections import source_of
+from zmqraft.protocol.keys import ANONYMOUS
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
 from zmqraft.server.config.settings import Settings
@@ -47,6 +48,7 @@ _FLOOD_INTERVAL = 0.005
 _COUNT_INTERVAL = 10.0
 #: Entries per iteration at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
 _BUSY_ENTRIES_MIN = 32
+_ALL_ANONYMOUS = itertools.repeat(ANONYMOUS)
 
 
 class IoThreads:
@@ -243,11 +245,12 @@ class PeerSockets:
                 self._must_check_sizes = False
                 limits.disconnect_oversized(engine.dropped)
                 intake.forget_connections()
-            for frames, entries in requests:
+            callers = _ALL_ANONYMOUS if access is None else map(access.identify, intake.sender_keys)
+            for (frames, entries), caller in zip(requests, callers, strict=False):
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
-                has_work = engine.receive_request(frames, entries, now) or has_work
+                has_work = engine.receive_request(frames, entries, now, caller) or has_work
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
                     limits.disconnect_client(frames[0])

@@ -22,6 +22,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
@@ -156,6 +157,9 @@ class SimulatedHandle(Emitter):
         self._cluster = cluster
         self.id = peer.id
         self.secret = peer.settings.secret
+        self.settings = peer.settings
+        self.engine = peer.running
+        self.now, self.wall_seconds = peer.now, peer.wall_seconds
         self.call_soon = peer.call_soon
         self.read_index = peer.local_updates.read_index
 
@@ -166,6 +170,9 @@ class SimulatedHandle(Emitter):
     @property
     def leader_id(self) -> str | None:
         return self._peer.running.raft.known_leader_id
+
+    def in_peer_thread(self) -> bool:
+        return self._peer.in_step
 
     def start(self) -> None:
         """Do nothing: the peer is already running."""
@@ -267,6 +274,8 @@ class SimulatedPeer:
         self.inbox: list[tuple[str, list[bytes]]] = []
         #: Whether an iteration is in progress, blocked on the disk.
         self.in_iteration = False
+        #: Whether the running code belongs to the peer's thread.
+        self.in_step = False
         self.compactor: Compactor
         self.transfers: TransferRequests
         self.local_updates: LocalUpdates
@@ -277,6 +286,7 @@ class SimulatedPeer:
         self._loop: HostLoop
         self._link: SimulatedHandle
         self._applier: Applier
+        self._exclusive: ExclusiveStateMachine | None = None
         # The URLs of the open DEALER sockets, by peer id.
         self._links: dict[str, str] = {}
         self._next_iteration_at = math.inf
@@ -306,6 +316,9 @@ class SimulatedPeer:
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
         machine = self.machine = self._make_machine()
+        self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
+        if exclusive is not None:
+            exclusive.check_log(self.log)
         restore_state(machine, self.log.snapshot)
         engine = self.engine = Engine(
             self.settings,
@@ -315,16 +328,17 @@ class SimulatedPeer:
             now=self.now(),
             random=Random(self._random.random()),
             on_message=machine.on_message,
+            on_request=None if exclusive is None else exclusive.on_request,
             limits=self._cluster.limits,
         )
         self.local_updates = _LocalUpdates(self, self._cluster, engine.last_applied)
         self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.on_apply)
         self.transfers = TransferRequests(engine.raft, engine.transfer)
-        self.compactor = Compactor(self.settings, engine, self.log)
+        self.compactor = Compactor(self.settings, engine, self.log, exclusive)
         self.compactor.attach(self)
         self._loop = HostLoop(engine, self, apply_size_max=self._apply_size_max)
         self._link = SimulatedHandle(self, self._cluster)
-        machine.start(self._link)
+        self._run_in_peer_thread(lambda: machine.start(self._link))
         self.schedule(self._cluster.now)
 
     def _open(self) -> None:
@@ -420,13 +434,20 @@ class SimulatedPeer:
         """Run a step in the peer's thread, and stop the peer if it fails."""
         self.disk.wall_seconds = self.wall_seconds()
         try:
-            step()
+            self._run_in_peer_thread(step)
         except (PowerCut, ZmqRaftError) as failure:
             self.failure = None if isinstance(failure, PowerCut) else failure
             self.stop()
             self._cluster.on_crash(self, failure)
         else:
             self._cluster.after_iteration(self)
+
+    def _run_in_peer_thread(self, step: Callable[[], None]) -> None:
+        was_in_step, self.in_step = self.in_step, True
+        try:
+            step()
+        finally:
+            self.in_step = was_in_step
 
     def run_iteration(self) -> None:
         """Run an iteration if there is work. With a slow disk, it finishes in a later event."""
@@ -536,6 +557,8 @@ class SimulatedPeer:
                 if urls.get(peer_id) != url:
                     self._cluster.on_link_close(self, peer_id)
             self._links = urls
+        if self._exclusive is not None:
+            self._exclusive.on_leader_change()
 
     def tick(self, now: float) -> float:
         if self.log.needs_preallocation:

@@ -172,6 +172,8 @@ class Intake:
         self._seen: set[bytes] = set()
         #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
         self.denied: list[tuple[str, int, list[bytes]]] = []
+        #: The sender's key for each message that the last `drain` returned, if it was given ``allows``.
+        self.sender_keys: list[str] = []
 
     def open(
         self,
@@ -258,7 +260,7 @@ class Intake:
         unconsumed: list[tuple[list[bytes], EntryBatch | None]] = []
         unconsumed_size, skip_budget, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
         self.flood_count, self.flood_source = 0, -1
-        self.denied, self.new_connections = [], []
+        self.denied, self.sender_keys, self.new_connections = [], [], []
         while count_max > 0 and len(unconsumed) < _UNCONSUMED_MAX and unconsumed_size < _UNCONSUMED_SIZE_MAX:
             while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
                 socket.recv()
@@ -295,6 +297,8 @@ class Intake:
                 size += _cost(frames[-1])
             unconsumed_size += size
             unconsumed.append(split_entries(frames) if size <= size_max else (frames[:1], None))
+            if allows is not None:
+                self.sender_keys.append(key_of(first))
         return unconsumed
 
     def forget_connections(self) -> None:

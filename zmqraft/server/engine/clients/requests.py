@@ -10,6 +10,7 @@ import logging
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from zmqraft import constants
 from zmqraft.api import LogBase
@@ -72,6 +73,9 @@ _HELD_COUNT_MAX = 65536
 #: Maximum total size of held requests, in bytes.
 _HELD_SIZE_MAX = 64 * 1024 * 1024
 
+#: Receives the read index, or None if the read has failed.
+ReadCallback = Callable[[int | None], None]
+
 
 class ClientRequests:
     """Handles the requests of all clients of one peer. The engine sends ``replies`` after the next sync."""
@@ -88,7 +92,10 @@ class ClientRequests:
         limits: Limits,
         zmq_raft_members: Callable[[], list[str]],
         report: Callable[[float], tuple[str, int, bool]],
+        *,
+        is_exclusive: bool,
     ) -> None:
+        self._is_exclusive = is_exclusive
         self._raft = raft
         self.identities = identities
         self._log = log
@@ -109,9 +116,9 @@ class ClientRequests:
         self.config_updates = ConfigUpdates(
             raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, zmq_raft_members
         )
-        # Reads that await confirmation by a quorum: (read number, commit index on arrival, identity, message id). The
-        # commit index is None if no entry of this term was committed yet.
-        self._reads: deque[tuple[int, int | None, bytes, bytes]] = deque()
+        # Reads that await confirmation by a quorum: (read number, commit index on arrival, callback). The commit
+        # index is None if no entry of this term was committed yet.
+        self._reads: deque[tuple[int, int | None, ReadCallback]] = deque()
         self._read_quotas = ClientQuotas()
         # Rate limiting: the earliest time for the next warning of each kind.
         self._log_rejection_at = self._log_eviction_at = -math.inf
@@ -256,6 +263,16 @@ class ClientRequests:
             if is_overloaded:
                 self._quotas.add(self._find_request(request_id) or 0, client, len(data))
 
+    def append_local(self, payloads: Sequence[bytes]) -> int | None:
+        """Add all payloads to the leader's current batch and return the last index, or add none and return None."""
+        if self.rejection_reason is not None or self._reached_limit(LOCAL_IDENTITY) is not None:
+            return None
+        self.open_intake()
+        for payload in payloads:
+            # The request index ignores this id, so it needs no clock, takes no memory, and delays no compaction.
+            self.intake.add(LOCAL_IDENTITY, constants.REQUEST_ID_NONE, payload)
+        return self.intake.find(constants.REQUEST_ID_NONE)
+
     @property
     def waiting_count(self) -> int:
         """The number of updates that are not applied yet."""
@@ -281,6 +298,10 @@ class ClientRequests:
         raft = self._raft
         if not raft.is_leader or self.is_holding:
             self.intake.close()
+            return
+        if self._is_exclusive:
+            index = raft.log.last_index + 1
+            self.intake.open(raft.current_term, index, after_seconds=0, before_seconds=0, count_max=0, size_max=0)
             return
         after_seconds, before_seconds = self._acceptable_times()
         # The intake does not enforce quotas, so under overload it leaves updates to `_request_update`.
@@ -407,8 +428,8 @@ class ClientRequests:
         self.rejection_reason = None
         # A quorum in a later term must not confirm these reads.
         while self._reads:
-            _, _, identity, message_id = self._reads.popleft()
-            self._redirect_read(identity, message_id)
+            _, _, callback = self._reads.popleft()
+            callback(None)
         self._read_quotas = ClientQuotas()
         if not self.is_holding:
             self._reject_all()
@@ -466,33 +487,45 @@ class ClientRequests:
         Protocols.READ_INDEX.decode_request(frames)
         raft, is_overloaded = self._raft, len(self._reads) >= _READS_MAX // 2
         if not raft.is_leader:
-            self._redirect_read(identity, message_id)
+            self._reply_to_read(identity, message_id, None)
         elif len(self._reads) >= _READS_MAX:
             self._dropped["too many reads"] += 1
         elif is_overloaded and not self._read_quotas.has_capacity(identity, _READS_MAX // _QUOTA_DIVISOR):
             self._dropped["too many reads per client"] += 1
         else:
-            number = raft.begin_read()
+            number = self._add_read(partial(self._reply_to_read, identity, message_id))
             if is_overloaded:
                 self._read_quotas.add(number, identity)
-            commit_index = raft.commit_index if raft.has_committed_in_term else None
-            self._reads.append((number, commit_index, identity, message_id))
+
+    def begin_read(self, callback: ReadCallback) -> None:
+        """See `Engine.begin_read`."""
+        if self._raft.is_leader and len(self._reads) < _READS_MAX:
+            self._add_read(callback)
+        else:
+            callback(None)
+
+    def _add_read(self, callback: ReadCallback) -> int:
+        """Queue a read until a quorum confirms it, and return its sequence number."""
+        raft = self._raft
+        number = raft.begin_read()
+        self._reads.append((number, raft.commit_index if raft.has_committed_in_term else None, callback))
+        return number
 
     def serve_reads(self) -> None:
         """Reply to the linearizable reads that a quorum has confirmed."""
         reads, raft = self._reads, self._raft
         if not reads or not raft.is_leader or not raft.has_committed_in_term:
             return
-        confirmed, count = raft.confirmed_read(), len(reads)
+        confirmed = raft.confirmed_read()
         while reads and reads[0][0] <= confirmed:
-            _, commit_index, identity, message_id = reads.popleft()
-            index = raft.commit_index if commit_index is None else commit_index
-            self._reply(identity, message_id, Protocols.READ_INDEX.encode_response(index))
+            _, commit_index, callback = reads.popleft()
+            self.read_count += 1
+            callback(raft.commit_index if commit_index is None else commit_index)
         self._read_quotas.release(confirmed)
-        self.read_count += count - len(reads)
 
-    def _redirect_read(self, identity: bytes, message_id: bytes) -> None:
-        self._reply(identity, message_id, Protocols.READ_INDEX.encode_response(None, self._raft.known_leader_id))
+    def _reply_to_read(self, identity: bytes, message_id: bytes, index: int | None) -> None:
+        encode = Protocols.READ_INDEX.encode_response
+        self._reply(identity, message_id, encode(None, self._raft.known_leader_id) if index is None else encode(index))
 
     def _request_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         _, _, previous_index, count, offset, accepts_packed = Protocols.REQUEST_PACKED_ENTRIES.decode_request(frames)

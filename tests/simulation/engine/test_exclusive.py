@@ -1,0 +1,209 @@
+"""Clusters whose state machine is the only writer of the log (docs/protocol.md, "Exclusive state machines")."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import pytest
+
+from support.exclusive import Appender
+from support.virtual_cluster import SECRET, Peer, VirtualCluster
+from zmqraft.constants import OBJECT_CALL, OBJECT_QUERY
+from zmqraft.errors import LocalProtocolError
+
+_Result = TypeVar("_Result")
+
+
+def make_exclusive(*peers: Peer) -> None:
+    for peer in peers:
+        peer._make_machine = Appender
+
+
+def machine(peer: Peer) -> Appender:
+    assert isinstance(peer.machine, Appender)
+    return peer.machine
+
+
+def exclusive(size: int = 3, **options: Any) -> tuple[VirtualCluster, list[Peer]]:
+    """Bootstrap an idle cluster, and return it and its peers, leader first."""
+    cluster = VirtualCluster(size, is_bootstrapped=False, **options)
+    make_exclusive(*cluster.peers.values())
+    cluster.start()
+    leader = cluster.leader()
+    cluster.run(1.0)
+    return cluster, sorted(cluster.peers.values(), key=lambda peer: peer is not leader)
+
+
+def in_peer(peer: Peer, function: Callable[[], _Result]) -> _Result:
+    results: list[_Result] = []
+    peer.call_soon(lambda: results.append(function()))
+    peer.cluster.run_until(lambda: results)
+    return results[0]
+
+
+# --- appending ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_appends_at_the_returned_indexes(size: int) -> None:
+    cluster, peers = exclusive(size)
+    leader, last = peers[0], peers[0].log.last_index
+    cluster.wall_step = -1e9
+    assert in_peer(leader, lambda: [machine(leader).append(b"a", b"b"), machine(leader).append(b"a")]) == [
+        last + 2,
+        last + 3,
+    ]
+    cluster.run(0.02)
+    for peer in peers:
+        assert machine(peer).data == [b"a", b"b", b"a"]
+        assert [(entry.term, entry.data) for entry in peer.entries()[last:]] == [
+            (leader.term, data) for data in machine(peer).data
+        ]
+        assert (len(peer.log.request_index), peer.log.prune_index) == (0, last + 3)
+
+
+@pytest.mark.parametrize("hook", ["after_apply", "on_tick"])
+def test_iterates_promptly_after_work_queued_late_in_an_iteration(hook: str) -> None:
+    # Without followers, no response or heartbeat triggers the next iteration.
+    cluster, (leader,) = exclusive(1)
+    reads: list[int | None] = []
+    steps = [lambda: machine(leader).append(b"b"), lambda: leader.running.begin_read(reads.append)]
+    setattr(machine(leader), hook, lambda: steps and steps.pop(0)())
+    in_peer(leader, lambda: machine(leader).append(b"a"))
+    cluster.run(0.0)
+    assert (machine(leader).data, reads) == ([b"a", b"b"], [leader.log.last_index])
+
+
+def test_refuses_to_append_in_another_term_or_on_a_follower() -> None:
+    cluster, (leader, follower, _) = exclusive()
+    assert in_peer(leader, lambda: leader.running.append_local(leader.term - 1, [b"a"])) is None
+    assert in_peer(follower, lambda: machine(follower).append(b"a")) is None
+    cluster.run(1.0)
+    assert machine(leader).data == []
+
+
+@pytest.mark.parametrize("payloads", [[], [b"a", b""], [b"a", bytes(101)]])
+def test_appends_nothing_if_a_payload_is_invalid(payloads: list[bytes]) -> None:
+    cluster, (leader,) = exclusive(1, max_log_entry_data_size=100)
+    with pytest.raises(LocalProtocolError, match="1 to 100 bytes"):
+        machine(leader).append(*payloads)
+    cluster.run(2.0)
+    assert machine(leader).data == []
+
+
+def test_limits_uncommitted_entries_without_splitting_an_append() -> None:
+    cluster, (leader, *_) = exclusive()
+    cluster.limits.uncommitted_count_max = 2
+    first, second = in_peer(leader, lambda: [machine(leader).append(b"a", b"b", b"c"), machine(leader).append(b"d")])
+    assert (first is not None, second) == (True, None)
+    cluster.run(0.1)
+    assert in_peer(leader, lambda: machine(leader).append(b"e")) is not None
+    cluster.run(0.1)
+    assert machine(leader).data == [b"a", b"b", b"c", b"e"]
+
+
+def test_transfer_commits_accepted_entries_and_refuses_later_ones() -> None:
+    cluster, (leader, target, _) = exclusive()
+
+    def append_around_transfer() -> list[int | None]:
+        before = machine(leader).append(b"before")
+        leader.running.transfer.begin(target.id, leader.now(), "test", force=False)
+        return [before, machine(leader).append(b"after")]
+
+    last = leader.log.last_index
+    assert in_peer(leader, append_around_transfer) == [last + 1, None]
+    cluster.run(1.0)
+    assert (target.role, machine(target).data) == ("leader", [b"before"])
+    assert machine(leader).leaders[-1] == target.id
+
+
+def test_configuration_entries_do_not_move_accepted_entries() -> None:
+    cluster, (leader, kept, _) = exclusive()
+    expected: dict[int | None, bytes] = {}
+
+    def append() -> None:
+        # Only after progress, or the peer would spin.
+        if cluster.now not in times:
+            times.add(cluster.now)
+            data = b"%d" % len(expected)
+            expected[machine(leader).append(data)] = data
+
+    times: set[float] = set()
+    machine(leader).on_tick = append
+    cluster.change([leader.id, kept.id])
+    machine(leader).on_tick = lambda: None
+    cluster.run(0.1)
+    assert {entry.index: entry.data for entry in kept.entries() if entry.is_state} == expected
+    assert min(filter(None, expected)) < kept.log.config_indexes()[-1] < max(filter(None, expected))
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_sends_a_requested_commit_notice_without_delay(is_committed: bool) -> None:
+    cluster, (leader, follower, other) = exclusive(delay=0.0001)
+    index = leader.log.last_index + 1
+
+    def request() -> None:
+        leader.running.raft.request_commit_notice(follower.id, index)
+
+    in_peer(leader, lambda: machine(leader).append(b"a"))
+    if is_committed:
+        machine(leader).after_apply = request
+    else:
+        request()
+    cluster.run(0.001)
+    assert (machine(follower).data, machine(other).data) == ([b"a"], [])
+
+
+# --- reads and requests -------------------------------------------------------------------------------------------
+
+
+def test_read_waits_for_a_quorum() -> None:
+    cluster, (leader, follower, _) = exclusive()
+    reads: list[int | None] = []
+    in_peer(follower, lambda: follower.running.begin_read(reads.append))
+    in_peer(leader, lambda: leader.running.begin_read(reads.append))
+    assert reads == [None]
+    cluster.run(0.003)
+    assert reads == [None, leader.log.last_index]
+    cluster.partition()
+    in_peer(leader, lambda: leader.running.begin_read(reads.append))
+    cluster.run(2.0)
+    assert reads[2:] == [None]
+
+
+def test_requests_stay_on_the_fast_path() -> None:
+    cluster, (leader, *_) = exclusive()
+    full_iterations = cluster.iterations - cluster.fast_iterations
+    for number in range(50):
+        cluster.request(leader.id, b"call", [OBJECT_CALL, SECRET, b"%d" % number])
+        cluster.request(leader.id, b"query", [OBJECT_QUERY, SECRET, b""])
+        cluster.run(0.003)
+    assert cluster.client_replies == {b"call": [[b"applied"]] * 50, b"query": [[b"", b"", b"PEER"]] * 50}
+    assert cluster.iterations - cluster.fast_iterations - full_iterations < 10
+
+
+@pytest.mark.parametrize("frames", [[], [b"a"] * 3])
+def test_drops_requests_with_a_wrong_frame_count(frames: list[bytes]) -> None:
+    cluster, (leader,) = exclusive(1)
+    cluster.request(leader.id, b"id", [OBJECT_QUERY, SECRET, *frames])
+    cluster.run(0.1)
+    assert (cluster.client_replies, leader.running.dropped) == ({}, {"malformed message": 1})
+
+
+# --- compaction ---------------------------------------------------------------------------------------------------
+
+
+def test_state_machine_triggers_and_defers_compaction() -> None:
+    cluster, (leader, stopped, _) = exclusive()
+    cluster.crash(stopped.id)
+    index = in_peer(leader, lambda: machine(leader).append(b"a"))
+    machine(leader).retention, machine(leader).is_snapshot_wanted = "history is retained", True
+    cluster.run(3.0)
+    assert (leader.log.snapshot.index, leader.running.status(0)["compactionWaitsFor"]) == (0, "history is retained")
+    in_peer(leader, lambda: machine(leader).append(b"b"))
+    machine(leader).retention, machine(leader).is_snapshot_wanted = None, False
+    cluster.run(3.0)
+    assert leader.log.snapshot.index == index
+    stopped.start()
+    cluster.run_until(lambda: machine(stopped).data == [b"a", b"b"])

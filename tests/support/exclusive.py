@@ -1,0 +1,72 @@
+"""A minimal exclusive state machine, for tests of the log layer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgpack
+
+from zmqraft.api import SnapshotBase
+from zmqraft.constants import OBJECT_CALL
+from zmqraft.protocol import EntryBatch
+from zmqraft.server.engine.exclusive import Caller, ExclusiveHandle, ExclusiveStateMachine
+
+
+class Appender(ExclusiveStateMachine):
+    """Appends the frames of each call, and replies once they are applied. Other requests get the caller's identity."""
+
+    peer: ExclusiveHandle
+
+    def __init__(self) -> None:
+        #: The applied payloads.
+        self.data: list[bytes] = []
+        self.retention: str | None = None
+        self.is_snapshot_wanted = False
+        #: The known leader at each call of `on_leader_change`.
+        self.leaders: list[str | None] = []
+        #: Called after each batch and in each tick.
+        self.after_apply: Callable[[], object] = lambda: None
+        self.on_tick: Callable[[], object] = lambda: None
+        self._routes: dict[int, tuple[bytes, bytes]] = {}
+
+    def start(self, peer: ExclusiveHandle) -> None:  # type: ignore[override]
+        self.peer = peer
+
+    def append(self, *payloads: bytes) -> int | None:
+        return self.peer.engine.append_local(self.peer.engine.raft.current_term, payloads)
+
+    def on_request(
+        self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
+    ) -> None:
+        if message_type != OBJECT_CALL:
+            self.peer.send(route, [caller.key.encode(), caller.name.encode(), caller.role.name.encode()])
+        elif (index := self.append(*frames)) is None:
+            self.peer.send(route, [b"refused"])
+        else:
+            self._routes[index] = route
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        for entry in entries:
+            if entry.is_state:
+                self.data.append(entry.data)
+            if (route := self._routes.pop(entry.index, None)) is not None:
+                self.peer.send(route, [b"applied"])
+        self.after_apply()
+
+    def tick(self, now: float) -> None:
+        self.on_tick()
+
+    def on_leader_change(self) -> None:
+        self.leaders.append(self.peer.engine.raft.known_leader_id)
+
+    def snapshot(self) -> bytes:
+        return bytes(msgpack.packb(self.data))
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.data = msgpack.unpackb(snapshot.read(0, snapshot.size))
+
+    def retention_reason(self, index: int) -> str | None:
+        return self.retention
+
+    def wants_snapshot(self) -> bool:
+        return self.is_snapshot_wanted
