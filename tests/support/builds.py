@@ -18,7 +18,10 @@ _PACKAGES: Final = {
     **dict.fromkeys(("request_index", "checksums"), "zmqraft.storage"),
     "commit_loop": "zmqraft.server.engine.clients",
     "fast_path": "zmqraft.server.engine",
+    "tree": "zmqraft.replicated.store",
 }
+#: The names that a dispatcher takes from the fallback in both builds.
+_NOT_COMPILED: Final = {"tree": ("EMPTY", "Tree", "build")}
 MODULES: Final = tuple(_PACKAGES)
 PURE: Final = "pure"
 COMPILED: Final = "compiled"
@@ -49,8 +52,9 @@ def build_module(name: str, build: str) -> ModuleType:
 
 
 def public_names(name: str) -> list[str]:
-    """Return the names that the dispatcher of a module exports."""
-    return list(importlib.import_module(f"{_PACKAGES[name]}.{name}").__all__)
+    """Return the names that the dispatcher of a module exports from the selected build."""
+    exported = importlib.import_module(f"{_PACKAGES[name]}.{name}").__all__
+    return [public for public in exported if public not in _NOT_COMPILED.get(name, ())]
 
 
 def module_over(module_name: str, names: str | tuple[str, ...], build: str) -> ModuleType:
@@ -63,7 +67,7 @@ def module_over(module_name: str, names: str | tuple[str, ...], build: str) -> M
         for name in (names,) if isinstance(names, str) else names:
             dispatcher = importlib.import_module(f"{_PACKAGES[name]}.{name}")
             chosen = build_module(name, build)
-            replaced = {public: getattr(chosen, public) for public in dispatcher.__all__}
+            replaced = {public: getattr(chosen, public) for public in public_names(name)}
             patches.enter_context(patch.multiple(dispatcher, **replaced))
         spec.loader.exec_module(module)
     return module
