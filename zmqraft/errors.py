@@ -202,6 +202,14 @@ class CommandError(ZmqRaftError):
     """
 
 
+class DecodeError(CommandError):
+    """An argument, a result or a stored value cannot be decoded. Only the call or read that needs it fails.
+
+    The data is malformed, or this version of the code lacks one of its classes or enum members, or requires a field
+    that the data does not have.
+    """
+
+
 class OutcomeUnknownError(RequestTimeoutError):
     """A command timed out, but may still take effect.
 

@@ -1,0 +1,281 @@
+"""Encodes arguments, results, exceptions and records.
+
+A value comes back equal and with the same type, or encoding refuses it. Decoding treats its input as untrusted: it
+imports nothing, and runs no constructors or validators. It does not check fields against their annotations.
+
+`layout` describes the format, and `packing` has the loops. `kinds` and `shapes` split values into parts, `discovery`
+finds the application's classes, and `registry` holds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any
+from weakref import WeakValueDictionary
+
+from zmqraft.errors import DecodeError, shown
+from zmqraft.replicated.store.codec.discovery import find_classes
+from zmqraft.replicated.store.codec.display import render
+from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
+from zmqraft.replicated.store.codec.kinds import RefusedError
+from zmqraft.replicated.store.codec.layout import MODEL_STATE, OBJECT, SEPARATOR, Cursor, Node
+from zmqraft.replicated.store.codec.packing import pack, unpack
+from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
+from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape
+
+__all__ = ["Codec", "Scope", "inspect", "unknown_fields"]
+
+#: By the id of their instance. An entry keeps its instance alive, and lives as long as its scope.
+_unknown_fields: WeakValueDictionary[int, UnknownFields] = WeakValueDictionary()
+
+
+class Codec:
+    """Encodes and decodes the values of some replicated classes. Immutable and thread-safe.
+
+    Classes are stored by name, without their module. If several have one name, ``types`` take precedence over
+    annotations, and those over module globals. A tie is an error when such a value is encoded or decoded.
+
+    Args:
+        owners: The classes whose annotations and modules are searched for value and exception classes.
+        types: More value and exception classes.
+
+    Attributes:
+        fields: The field names of each class, and the member names of each enum.
+        volatile_fields: For each class, the fields whose default factory may return different values.
+    """
+
+    def __init__(self, owners: Iterable[type], types: Iterable[type] = ()) -> None:
+        classes = find_classes(owners, types)
+        self._registry = registry = Registry(classes)
+        self._exceptions = exception_classes(classes)
+        self.fields: Mapping[str, tuple[str, ...]] = MappingProxyType(
+            {name: shape.names for name, shape in registry.shapes.items()}
+            | {name: tuple(enum.members) for name, enum in registry.enums.items()}
+        )
+        self.volatile_fields: Mapping[str, frozenset[str]] = MappingProxyType(
+            dict.fromkeys(registry.enums, frozenset[str]())
+            | {name: shape.volatile_names for name, shape in registry.shapes.items()}
+        )
+
+    def encode(self, value: object) -> bytes:
+        """Encode arguments or a result, in which a mutable value may occur more than once.
+
+        Raises:
+            TypeError: The value contains an unsupported type. The message has its path and the remedy.
+            ValueError: The value is too large or too deep, or would not come back as it is.
+        """
+        try:
+            return pack(value, self._registry, None, None)
+        except RefusedError as error:
+            raise self._registry.explain(error, value) from None
+
+    def decode(self, data: bytes) -> Any:
+        """Return a private, mutable copy of a value, without any unknown fields. Raises `DecodeError`."""
+        try:
+            return unpack(data, self._registry, self._adapt, False)
+        except Exception as error:
+            raise _decode_error(error) from error
+
+    def decode_frozen(self, data: bytes) -> Any:
+        """Return a value that raises TypeError when it is modified. Its copies are mutable. Raises `DecodeError`."""
+        try:
+            return unpack(data, self._registry, self._adapt, True)
+        except Exception as error:
+            raise _decode_error(error) from error
+
+    def encode_error(self, error: BaseException) -> bytes:
+        """Encode an exception, without the attributes that are unsupported or too large. Never raises."""
+        return self.encode(split_error(error, self.encode))
+
+    def decode_error(self, data: bytes) -> Exception:
+        """Return an exception of the original type, or a `CommandError` if that is unknown or would mislead."""
+        try:
+            return join_error(self.decode(data), self._exceptions, self.decode)
+        except (DecodeError, ValueError) as error:
+            return DecodeError(f"the command failed, but its exception cannot be decoded: {error}")
+
+    def scope(self, *, is_upgrade: bool = False) -> Scope:
+        """Return the state for one transaction."""
+        return Scope(self, is_upgrade)
+
+    def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
+        return self._build(shape, dict(zip(names, parts, strict=True)), is_frozen=is_frozen)
+
+    def _build(
+        self,
+        shape: Shape,
+        stored: dict[str, Any],
+        *,
+        is_frozen: bool = False,
+        is_upgrade: bool = False,
+        keeps_unknown: bool = False,
+    ) -> Any:
+        """Build an instance from the fields that another version of its class has stored."""
+        fields = {name: stored[name] for name in shape.names if name in stored}
+        for name, default in shape.defaults.items():
+            if name in fields:
+                continue
+            if default is not None:
+                # The round trip makes a private copy, which is read-only if need be.
+                fields[name] = unpack(self.encode(default.make(fields)), self._registry, self._adapt, is_frozen)
+            elif not is_upgrade:
+                raise ValueError(
+                    f"a stored {shape.name} has no field {name}; give it a default, or set it in upgrade()"
+                )
+        parts = [fields.get(name, UNSET) for name in shape.names]
+        if isinstance(shape, ModelShape):
+            given, extra, private = stored.get(MODEL_STATE) or (tuple(stored), None, None)
+            dropped = {MODEL_STATE} if keeps_unknown else {MODEL_STATE, *stored.keys() - shape.names}
+            parts.append((tuple(name for name in given if name not in dropped), extra, private))
+        return shape.join_frozen(parts) if is_frozen else shape.join(parts)
+
+
+class Scope:
+    """Tracks aliases and unknown fields during one transaction. Not thread-safe.
+
+    In an upgrade, missing required fields are left unset, defaults are written, and unknown fields are dropped.
+    """
+
+    __slots__ = ("_changes", "_codec", "_has_adapted", "_has_volatile", "_is_upgrade", "_registry", "_seen", "_unknown")
+
+    def __init__(self, codec: Codec, is_upgrade: bool) -> None:
+        self._codec = codec
+        self._registry = codec._registry
+        self._is_upgrade = is_upgrade
+        #: The mutable values that were encoded, by id.
+        self._seen: dict[int, Any] = {}
+        self._unknown: dict[int, UnknownFields] = {}
+        #: The old and new record of each change.
+        self._changes: list[tuple[bytes | None, bytes]] = []
+        self._has_adapted = self._has_volatile = False
+
+    def decode(self, data: bytes) -> Any:
+        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        try:
+            return unpack(data, self._registry, self._adapt, False)
+        except Exception as error:
+            raise _decode_error(error) from error
+
+    def encode(self, value: object, old: bytes | None = None) -> bytes:
+        """Return the record for a value, which is ``old`` itself if the value is unchanged.
+
+        The default of a new field is a change only if it is volatile, or in an upgrade.
+
+        Raises:
+            TypeError: As for `Codec.encode`.
+            ValueError: Likewise, or a mutable value was already encoded in this scope.
+        """
+        try:
+            new = pack(value, self._registry, self._seen, None if self._is_upgrade else self._unknown)
+        except RefusedError as error:
+            raise self._registry.explain(error, value) from None
+        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+            return old
+        self._changes.append((old, new))
+        return new
+
+    def finish(self) -> None:
+        """Check that the transaction has not replaced an instance with unknown fields by one without them.
+
+        Deleting such an instance is fine.
+
+        Raises:
+            ValueError: Unknown fields would be lost, as after `dataclasses.replace`.
+        """
+        if not self._unknown or self._is_upgrade:
+            return
+        lost = {(each.shape.name, name) for each in self._unknown.values() if not each.is_kept for name in each.fields}
+        if not lost:
+            return
+        added: dict[str, int] = {}
+        for old, new in self._changes:
+            for data, step in ((old, -1), (new, 1)):
+                for header in _headers(Cursor(data).parse()) if data else ():
+                    added[header] = added.get(header, 0) + step
+        # For each class, the net number of new instances, and how many of them have each field.
+        counts: dict[tuple[str, str | None], int] = {}
+        for header, count in added.items():
+            cls, *names = header.split(SEPARATOR)
+            for key in (None, *names):
+                counts[cls, key] = counts.get((cls, key), 0) + count
+        for cls, name in sorted(lost):
+            if counts.get((cls, None), 0) > counts.get((cls, name), 0):
+                raise ValueError(
+                    f"this would drop the stored field {shown(name)} of a {cls}, which this version of the code does "
+                    "not have; modify the instance in place, update the code, or remove the field in upgrade()"
+                )
+
+    def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
+        stored = dict(zip(names, parts, strict=True))
+        value = self._codec._build(shape, stored, is_upgrade=self._is_upgrade, keeps_unknown=not self._is_upgrade)
+        self._has_adapted = not self._is_upgrade
+        self._has_volatile |= not shape.volatile_names <= stored.keys()
+        if unknown := {name: stored[name] for name in names if name not in shape.defaults and name != MODEL_STATE}:
+            self._unknown[id(value)] = _unknown_fields[id(value)] = UnknownFields(shape, value, unknown, self.decode)
+        return value
+
+    def _is_equivalent(self, old: bytes, new: bytes) -> bool:
+        """Return whether ``new`` is just how this version of the code writes ``old``."""
+        scope = Scope(self._codec, False)
+        try:
+            return scope.encode(scope.decode(old)) == new and not scope._has_volatile
+        except (DecodeError, TypeError, ValueError):
+            return False
+
+
+def unknown_fields(value: object) -> dict[str, Any]:
+    """Return the stored fields of an instance that its class no longer has.
+
+    Use this in ``upgrade()`` to rename a field::
+
+        for hold in self.seats.values():
+            hold.owner = unknown_fields(hold)["user"]
+
+    Args:
+        value: An instance that the current transaction has read.
+
+    Returns:
+        A copy of each field's value, by name. A value whose class no longer exists is returned as plain dicts, lists
+        and strings.
+    """
+    unknown = _unknown_fields.get(id(value))
+    if unknown is None:
+        return {}
+    fields = {}
+    for name, data in unknown.fields.items():
+        try:
+            fields[name] = unknown.decode(data)
+        except DecodeError:
+            fields[name] = inspect(data)
+    return fields
+
+
+def inspect(data: bytes) -> Any:
+    """Return a JSON-serializable rendering of a value, without using its classes.
+
+    An instance becomes a dict with the key ``__class__``, and a dict with compound keys a list of pairs.
+
+    Raises:
+        DecodeError: The data is malformed.
+    """
+    try:
+        cursor = Cursor(data)
+        node = cursor.parse()
+        cursor.finish()
+    except ValueError as error:
+        raise _decode_error(error) from error
+    return render(node)
+
+
+def _headers(node: Any) -> Iterator[str]:
+    if type(node) is Node:
+        if node.tag == OBJECT:
+            yield node.children[0]
+        for child in node.children:
+            yield from _headers(child)
+
+
+def _decode_error(error: Exception) -> DecodeError:
+    reason = str(error)[:500] if type(error) in (ValueError, RefusedError) else shown(error)
+    return DecodeError(f"cannot decode a value: {reason}")

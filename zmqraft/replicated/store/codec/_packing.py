@@ -1,0 +1,179 @@
+"""The loops that write and read values: the pure-Python fallback of ``_speedups/packing.pyx``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from itertools import chain
+from typing import Any, Final
+
+from zmqraft.replicated.store.codec import layout
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, Cursor, check_container
+from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
+from zmqraft.replicated.store.codec.shapes import Shape
+
+Adapt = Callable[[Shape, list[str], list[Any], bool], Any]
+
+_TAGS: Final = {
+    list: layout.LIST,
+    tuple: layout.TUPLE,
+    set: layout.SET,
+    frozenset: layout.FROZENSET,
+    dict: layout.DICT,
+}
+
+
+def pack(
+    value: Any, registry: Registry, seen: dict[int, Any] | None, unknown: dict[int, UnknownFields] | None
+) -> bytes:
+    """Encode a value. Mutable values are added to ``seen``, and instances in ``unknown`` keep those fields."""
+    writer = _Writer(registry, seen, unknown)
+    writer.write(value, DEPTH_MAX)
+    return bytes(writer.output)
+
+
+def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool) -> Any:
+    """Decode a value. ``adapt`` builds the instances that were stored with other fields than their class has."""
+    reader = _Reader(data, registry, adapt, is_frozen)
+    value = reader.read(DEPTH_MAX)
+    reader.finish()
+    return value
+
+
+class _Writer:
+    def __init__(
+        self, registry: Registry, seen: dict[int, Any] | None, unknown: dict[int, UnknownFields] | None
+    ) -> None:
+        self.output = bytearray()
+        self._registry = registry
+        self._seen = seen
+        self._unknown = unknown
+
+    def write(self, value: Any, depth: int) -> None:
+        cls, output = type(value), self.output
+        if cls is str:
+            data = value.encode("utf-8", "surrogatepass")
+            if len(data) < 32:
+                output.append(layout.SHORT_STR + len(data))
+                output += data
+            else:
+                self._blob(layout.STR, data)
+        elif cls is int:
+            if 0 <= value < 128:
+                output.append(value)
+            else:
+                size = (~value if value < 0 else value).bit_length() // 8 + 1
+                self._blob(layout.INT, value.to_bytes(size, "little", signed=True))
+        elif value is None:
+            output.append(layout.NONE)
+        elif cls is bool:
+            output.append(layout.TRUE if value else layout.FALSE)
+        elif cls is float:
+            output.append(layout.FLOAT)
+            output += layout.DOUBLE.pack(value)
+        elif cls is bytes:
+            self._blob(layout.BYTES, value)
+        elif depth <= 0:
+            raise self._registry.too_deep(value)
+        elif cls in _TAGS:
+            self._container(_TAGS[cls], value, depth - 1)
+        elif cls in self._registry.by_class:
+            self._object(value, depth - 1)
+        else:
+            self.write(self._registry.thaw(value), depth)
+        if len(output) > SIZE_MAX:
+            raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
+
+    def _head(self, tag: int, number: int) -> None:
+        self.output.append(tag)
+        while number >= 0x80:
+            self.output.append(number & 0x7F | 0x80)
+            number >>= 7
+        self.output.append(number)
+
+    def _blob(self, tag: int, data: bytes) -> None:
+        self._head(tag, len(data))
+        self.output += data
+
+    def _claim(self, value: Any) -> None:
+        if self._seen is not None:
+            if id(value) in self._seen:
+                raise self._registry.aliased(value)
+            self._seen[id(value)] = value
+
+    def _container(self, tag: int, value: Any, depth: int) -> None:
+        if tag not in (layout.TUPLE, layout.FROZENSET):
+            self._claim(value)
+        items = list(chain.from_iterable(value.items()) if tag == layout.DICT else value)
+        self._head(tag, len(items))
+        if tag in (layout.SET, layout.FROZENSET):
+            start, encodings = len(self.output), []
+            for item in items:
+                position = len(self.output)
+                self.write(item, depth)
+                encodings.append(self.output[position:])
+            self.output[start:] = b"".join(sorted(encodings))
+        else:
+            for item in items:
+                self.write(item, depth)
+        if tag not in (layout.LIST, layout.TUPLE) and _may_collide(value):
+            self._registry.check_keys(value)
+
+    def _object(self, value: Any, depth: int) -> None:
+        kind = self._registry.by_class[type(value)]
+        if kind.is_mutable:
+            self._claim(value)
+        unknown = self._unknown.get(id(value)) if self._unknown else None
+        header, parts, encoded = (kind.header, kind.split(value), ()) if unknown is None else unknown.split(depth)
+        self._head(layout.OBJECT, 1 + len(parts) + len(encoded))
+        for part in (header, *parts):
+            self.write(part, depth)
+        self.output += b"".join(encoded)
+
+
+class _Reader(Cursor):
+    def __init__(self, data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool) -> None:
+        super().__init__(data)
+        self._registry = registry
+        self._adapt = adapt
+        self._is_frozen = is_frozen
+
+    def read(self, depth: int) -> Any:
+        tag, count = self.head()
+        if tag < layout.LIST:
+            return self.scalar(tag, count)
+        check_container(tag, count, depth)
+        if tag == layout.OBJECT:
+            return self._object(count - 1, depth - 1)
+        value: Any = [self.read(depth - 1) for _ in range(count)]
+        if tag == layout.TUPLE:
+            return tuple(value)
+        if tag != layout.LIST:
+            keys = value[::2] if tag == layout.DICT else value
+            if _may_collide(keys):
+                self._registry.check_keys(keys)
+            if tag == layout.FROZENSET:
+                return frozenset(keys)
+            value = set(keys) if tag == layout.SET else dict(zip(keys, value[1::2], strict=True))
+        return self._registry.freeze(value) if self._is_frozen else value
+
+    def _object(self, count: int, depth: int) -> Any:
+        header = self.read(depth)
+        if type(header) is not str:
+            raise ValueError("an object has no header")
+        kind = self._registry.by_header.get(header)
+        if kind is None:
+            shape, names = self._registry.parse_header(header, count)
+            parts = [self.read(depth) if name in shape.stored_names else self._skip(depth) for name in names]
+            return self._adapt(shape, names, parts, self._is_frozen)
+        parts = [self.read(depth) for _ in range(count)]
+        return kind.join_frozen(parts) if self._is_frozen else kind.join(parts)
+
+    def _skip(self, depth: int) -> bytes:
+        start = self.position
+        self.parse(depth)
+        return self.data[start : self.position]
+
+
+def _may_collide(keys: Collection[Any]) -> bool:
+    """Return whether many of these keys could have one hash. Strings are salted, and few 64-bit integers share one."""
+    return len(keys) > 1 and not all(type(key) is str or (type(key) is int and -(2**63) <= key < 2**63) for key in keys)

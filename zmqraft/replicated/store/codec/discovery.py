@@ -1,0 +1,144 @@
+"""Finds the classes that an application's values and exceptions may have. Nothing is imported to do so."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from enum import Enum
+from typing import Any
+
+from zmqraft.replicated.store.codec.shapes import shape_of
+
+
+def stored_name(cls: type) -> str:
+    """Return the name of a class in encoded data. zmqraft's own classes cannot clash with the application's."""
+    return f"zmqraft.{cls.__name__}" if cls.__module__.startswith("zmqraft.") else cls.__name__
+
+
+def find_classes(owners: Iterable[type], types: Iterable[type]) -> dict[str, list[type]]:
+    """Return the value and exception classes by stored name. Several classes for one name are a tie.
+
+    Raises:
+        TypeError: One of ``types`` is not such a class.
+    """
+    explicit = list(dict.fromkeys(types))
+    for cls in explicit:
+        if not (isinstance(cls, type) and _is_storable(cls)):
+            raise TypeError(
+                f"types: {cls!r} is not a dataclass, NamedTuple, enum, attrs class, pydantic model or exception class"
+            )
+    bases = [base for owner in owners for base in owner.__mro__ if base.__module__ not in ("builtins", "typing")]
+    search = _Search()
+    for cls in explicit:
+        search.visit(cls, {})
+    for base in bases:
+        search.visit_owner(base)
+    annotated = list(search.found)
+    for base in bases:
+        for value in list(_globals_of(base).values()):
+            if issubclass(type(value), type):  # isinstance would evaluate lazy proxies
+                search.visit(value, {})
+    classes: dict[str, list[type]] = {}
+    for group in (search.found, annotated, explicit):
+        named: dict[str, list[type]] = {}
+        for cls in group:
+            named.setdefault(stored_name(cls), []).append(cls)
+        classes |= named
+    return classes
+
+
+def _is_storable(cls: type) -> bool:
+    if issubclass(cls, Enum):
+        return bool(cls.__members__)
+    return issubclass(cls, Exception) or shape_of(cls, "") is not None
+
+
+def _globals_of(definition: Any) -> dict[str, Any]:
+    return getattr(sys.modules.get(definition.__module__), "__dict__", {})
+
+
+def _annotations(definition: Any) -> Iterable[Any]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(definition, format=annotationlib.Format.FORWARDREF).values()
+    return inspect.get_annotations(definition).values()
+
+
+def _evaluate(text: str, namespace: dict[str, Any]) -> Iterator[Any]:
+    """Yield the value of a string annotation or, failing that, those of the names in it that can be resolved."""
+    try:
+        yield eval(text, namespace)
+    except Exception:
+        for name in re.findall(r"[^\W\d][\w.]*", text):
+            with suppress(Exception):
+                yield eval(name, namespace)
+
+
+class _Search:
+    def __init__(self) -> None:
+        self.found: list[type] = []
+        #: Holds on to what was visited, so that no id is reused.
+        self._visited: dict[object, object] = {}
+
+    def visit_owner(self, cls: type) -> None:
+        namespace = self._visit_body(cls)
+        for member in list(vars(cls).values()):
+            with suppress(Exception):
+                if isinstance(member, type):
+                    self.visit(member, namespace)
+                    continue
+                function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+                if inspect.isfunction(function):
+                    own = namespace if function.__module__ == cls.__module__ else function.__globals__
+                    self._visit_all(_annotations(function), own)
+
+    def visit(self, hint: Any, namespace: dict[str, Any]) -> None:
+        key = (hint, id(namespace)) if type(hint) is str else id(hint)
+        if key in self._visited:
+            return
+        self._visited[key] = hint, namespace
+        # Modules contain all kinds of things. What is skipped here causes a clear error if it is ever encoded.
+        with suppress(Exception):
+            origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+            if isinstance(hint, str):
+                self._visit_all(_evaluate(hint, namespace), namespace)
+            elif isinstance(hint, typing.ForwardRef):
+                self.visit(hint.__forward_arg__, namespace)
+            elif origin is typing.Literal:
+                self._visit_all(map(type, arguments), namespace)
+            elif origin is not None:
+                self._visit_all(arguments[:1] if origin is typing.Annotated else (origin, *arguments), namespace)
+            elif isinstance(hint, type):
+                self._visit_class(hint)
+            else:  # a type alias, NewType or TypeVar
+                self._visit_all(getattr(hint, "__constraints__", ()), namespace)
+                for name in ("__value__", "__supertype__", "__bound__"):
+                    self.visit(getattr(hint, name, None), namespace)
+
+    def _visit_all(self, hints: Iterable[Any], namespace: dict[str, Any]) -> None:
+        for hint in hints:
+            self.visit(hint, namespace)
+
+    def _visit_class(self, cls: type) -> None:
+        if _is_storable(cls):
+            self.found.append(cls)
+        elif not (issubclass(cls, dict) and hasattr(cls, "__total__")):  # a TypedDict is stored as a dict
+            return
+        for base in cls.__mro__:
+            if base.__module__.partition(".")[0] not in ("builtins", "enum", "pydantic", "typing"):
+                self._visit_body(base)
+        # Pydantic has resolved these, including local names and type variables.
+        self._visit_all((field.annotation for field in getattr(cls, "model_fields", {}).values()), {})
+        self.visit(getattr(cls, "__pydantic_generic_metadata__", {}).get("origin"), {})
+
+    def _visit_body(self, cls: type) -> dict[str, Any]:
+        nested = {name: member for name, member in vars(cls).items() if issubclass(type(member), type)}
+        namespace = _globals_of(cls) | nested
+        self._visit_all((*_annotations(cls), *vars(cls).get("__orig_bases__", ())), namespace)
+        self._visit_all((field.type for field in vars(cls).get("__attrs_attrs__", ())), namespace)
+        return namespace

@@ -1,0 +1,102 @@
+"""Read-only subclasses of containers and of value classes, for reads outside commands. Their copies are mutable."""
+
+from __future__ import annotations
+
+import copy
+from abc import ABCMeta
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+#: The names of the methods that modify any of the containers.
+_MUTATORS: Final = (
+    "__setitem__ __delitem__ __iadd__ __imul__ __ior__ __iand__ __isub__ __ixor__ add append appendleft clear "
+    "difference_update discard extend extendleft insert intersection_update move_to_end pop popitem popleft remove "
+    "resize reverse rotate setdefault sort subtract symmetric_difference_update update"
+)
+
+
+class ReadOnly:
+    """The first base of every read-only class. `copy.copy` returns a shallow copy of the original class."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        """Keep the original class from noticing its subclass, which it might register or reject."""
+
+    def __setattr__(self, name: str, value: object) -> NoReturn:
+        raise TypeError(f"{type(self).__name__}.{name} is read-only outside a command; change it in a @command")
+
+    def __delattr__(self, name: str) -> NoReturn:
+        self.__setattr__(name, None)
+
+    def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Any:
+        return copy.deepcopy(copy.copy(self), memo)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return copy.copy, (copy.copy(self),)
+
+
+def read_only_class(base: type, thaw: Callable[[Any], Any], **methods: Any) -> type:
+    """Return a read-only subclass. ``thaw`` makes a shallow, mutable copy of one of its instances."""
+    namespace = {
+        "__slots__": (),
+        "__module__": base.__module__,
+        "__qualname__": base.__qualname__,
+        # Generated `__eq__` methods compare `__class__`, and `dataclasses.replace` calls it.
+        "__class__": property(lambda _: base),
+        # `dataclasses.asdict` and operators such as `|` call `type(value)`.
+        "__new__": lambda _, *args, **kwargs: base(*args, **kwargs),
+        "__copy__": lambda self: thaw(self),
+        **methods,
+    }
+    # This bypasses custom metaclasses: that of pydantic would build the whole model again.
+    create: Any = ABCMeta.__new__ if isinstance(base, ABCMeta) else type.__new__
+    subclass: type = create(type(base), base.__name__, (ReadOnly, base), namespace)
+    return subclass
+
+
+def _refuse(self: object, *args: object, **kwargs: object) -> NoReturn:
+    raise TypeError(f"this {type(self).__name__} is read-only outside a command; change it in a @command")
+
+
+def _copy_as(cls: Any, value: Any) -> Any:
+    """Copy a container into a new instance of ``cls``, without calling any method that ``cls`` overrides."""
+    base = value.__class__
+    result = base.__new__(cls)
+    if base is OrderedDict:
+        for key, item in value.items():
+            OrderedDict.__setitem__(result, key, item)
+    elif base is defaultdict:
+        base.__init__(result, value.default_factory, value)
+    elif base is deque:
+        base.__init__(result, value, value.maxlen)
+    else:
+        (dict if base is Counter else base).__init__(result, value)
+    return result
+
+
+def _missing(self: Any, key: object) -> Any:
+    if self.default_factory is None:
+        raise KeyError(key)
+    default = self.default_factory()
+    return freeze(default) if type(default) in _CONTAINERS else default
+
+
+def _container_class(base: type) -> type:
+    methods: dict[str, Any] = {name: _refuse for name in _MUTATORS.split() if hasattr(base, name)}
+    if base is defaultdict:
+        methods["__missing__"] = _missing
+    if base is set:
+        methods["__repr__"] = lambda self: repr(set(self))
+    return read_only_class(base, lambda self: _copy_as(base, self), **methods)
+
+
+_CONTAINERS: Final = {
+    base: _container_class(base) for base in (list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict)
+}
+
+
+def freeze(container: Any) -> Any:
+    """Return a shallow, read-only copy of a mutable container."""
+    return _copy_as(_CONTAINERS[type(container)], container)

@@ -1,0 +1,200 @@
+"""How values of the standard library's types and of enums are split into parts, and joined again."""
+
+from __future__ import annotations
+
+import zoneinfo
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Sequence
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import cache
+from typing import Any, Final
+from uuid import UUID
+
+from zmqraft.errors import shown
+from zmqraft.replicated.store.codec.frozen import freeze
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, STANDARD_PREFIX
+
+#: The factories that a defaultdict may have. Each returns the same value at every call.
+FACTORIES: Final[dict[str, Any]] = {
+    cls.__name__: cls
+    for group in (
+        (bool, int, float, str, bytes, Decimal, timedelta, tuple, frozenset),
+        (bytearray, list, dict, set, deque, Counter, OrderedDict),
+    )
+    for cls in group
+}
+
+
+class RefusedError(Exception):
+    """A value cannot be encoded. The codec looks up its path, and raises ``error_class`` instead."""
+
+    def __init__(self, error_class: type[Exception], value: object, reason: str) -> None:
+        super().__init__(reason)
+        self.error_class = error_class
+        self.value = value
+
+
+class Kind:
+    """A type that is stored as a header and a sequence of parts.
+
+    Attributes:
+        plain_names: If not None, the parts are just these attributes, and the compiled loops access them directly.
+    """
+
+    plain_names: tuple[str, ...] | None = None
+
+    def __init__(self, cls: type[Any], header: str, *, is_mutable: bool = False) -> None:
+        self.cls = cls
+        self.header = header
+        self.is_mutable = is_mutable
+
+    def split(self, value: Any) -> Sequence[Any]:
+        """Return the parts of a value, or raise `RefusedError`."""
+        raise NotImplementedError
+
+    def join(self, parts: list[Any]) -> Any:
+        """Build a value from untrusted parts. May raise any exception."""
+        raise NotImplementedError
+
+    def join_frozen(self, parts: list[Any]) -> Any:
+        """Build a read-only value from read-only parts."""
+        return freeze(self.join(parts)) if self.is_mutable else self.join(parts)
+
+
+class _Standard(Kind):
+    def __init__(
+        self, cls: type, types: tuple[Any, ...], split: Callable[[Any], Sequence[Any]], join: Callable[..., Any]
+    ) -> None:
+        super().__init__(cls, STANDARD_PREFIX + cls.__name__, is_mutable=cls.__hash__ is None)  # type: ignore[comparison-overlap]
+        self._types = types
+        self._split = split
+        self._join = join
+
+    def split(self, value: Any) -> Sequence[Any]:
+        if self.is_mutable and getattr(value, "__dict__", None):
+            raise RefusedError(TypeError, value, f"the attributes of a {self.cls.__name__} cannot be stored")
+        return self._split(value)
+
+    def join(self, parts: list[Any]) -> Any:
+        # Constructors accept more than this, and some of it is slow: Decimal(int) takes quadratic time.
+        if len(parts) != len(self._types) or not all(map(isinstance, parts, self._types)):
+            raise ValueError(f"malformed {self.cls.__name__}")
+        return self._join(*parts)
+
+
+class EnumKind(Kind):
+    """Stores members by name, so that their values may change. Flags are several names, and any bits without one."""
+
+    def __init__(self, cls: type[Enum], name: str) -> None:
+        super().__init__(cls, ENUM_PREFIX + name)
+        self.name = name
+        self.members: dict[str, Any] = dict(cls.__members__)
+
+    def split(self, value: Any) -> Sequence[Any]:
+        if self.members.get(value._name_) is value:
+            return (value._name_,)
+        if not isinstance(value, Flag):
+            raise RefusedError(ValueError, value, f"{shown(value)} is not a declared member of {self.name}")
+        names, rest = [], value._value_
+        for name, member in sorted(self.members.items()):
+            if member._value_ & rest and member._value_ & value._value_ == member._value_:
+                names.append(name)
+                rest &= ~member._value_
+        if not 0 <= rest < 2**64:
+            raise RefusedError(ValueError, value, f"the unnamed bits of a {self.name} must fit in 64 bits")
+        return (*names, rest)
+
+    def join(self, parts: list[Any]) -> Any:
+        if len(parts) == 1 and type(parts[0]) is str:
+            return self._member(parts[0])
+        *names, bits = parts
+        if not issubclass(self.cls, Flag) or type(bits) is not int or not 0 <= bits < 2**64:
+            raise ValueError(f"malformed {self.name}")
+        for name in names:
+            bits |= self._member(name)._value_
+        return self.cls(bits)
+
+    def _member(self, name: object) -> Any:
+        if name not in self.members:
+            raise ValueError(f"{self.name} has no member {shown(name)} in this version of the code")
+        return self.members[str(name)]
+
+
+@cache
+def _zone_keys() -> frozenset[str]:
+    """Return the valid keys. ZoneInfo would treat any other one as a path to open and a package to import."""
+    return frozenset(zoneinfo.available_timezones())
+
+
+def _split_zone(value: datetime | time) -> tuple[int | None, str | None]:
+    """Return a fixed offset in microseconds and its optional name, or None and the key of a zone, or twice None."""
+    zone: Any = value.tzinfo
+    if zone is None:
+        return None, None
+    if zone is UTC:
+        return 0, None
+    if type(zone) is zoneinfo.ZoneInfo and zone.key in _zone_keys():
+        return None, zone.key
+    if type(zone) is timezone:
+        offset, name = (*zone.__getinitargs__(), None)[:2]  # type: ignore[attr-defined]
+        return offset // timedelta.resolution, name
+    # Pydantic parses offsets into a class of its own. They come back as an equal `timezone`.
+    if type(zone).__module__.partition(".")[0] == "pydantic_core":
+        return zone.utcoffset(None) // timedelta.resolution, None
+    raise RefusedError(
+        TypeError, value, f"the time zone {shown(zone)} cannot be stored; use datetime.timezone or ZoneInfo(key)"
+    )
+
+
+def _join_zone(offset: int | None, name: str | None) -> Any:
+    if offset is not None:
+        delta = timedelta(microseconds=offset)
+        return timezone(delta) if name is None else timezone(delta, name)
+    if name is not None and name not in _zone_keys():
+        raise ValueError(f"the time zone {shown(name)} is unknown on this machine; install tzdata")
+    return None if name is None else zoneinfo.ZoneInfo(name)
+
+
+def _clock(cls: Any) -> Kind:
+    def split(value: Any) -> Sequence[Any]:
+        zone = _split_zone(value)
+        return value.replace(tzinfo=None).isoformat(), value.fold, *zone
+
+    def join(text: str, fold: int, offset: int | None, name: str | None) -> Any:
+        return cls.fromisoformat(text).replace(fold=fold, tzinfo=_join_zone(offset, name))
+
+    return _Standard(cls, (str, int, int | None, str | None), split, join)
+
+
+def _split_defaultdict(value: defaultdict[Any, Any]) -> Sequence[Any]:
+    factory = value.default_factory
+    name = getattr(factory, "__name__", None)
+    if factory is not None and FACTORIES.get(name or "") is not factory:
+        raise RefusedError(
+            TypeError,
+            value,
+            f"the factory {shown(factory)} of a defaultdict cannot be stored; use a dict, or {', '.join(FACTORIES)}",
+        )
+    return name, dict(value)
+
+
+STANDARD_KINDS: Final = (
+    _Standard(bytearray, (bytes,), lambda value: (bytes(value),), bytearray),
+    _Standard(deque, (list, int | None), lambda value: (list(value), value.maxlen), deque),
+    _Standard(Counter, (dict,), lambda value: (dict(value),), Counter),
+    _Standard(OrderedDict, (dict,), lambda value: (dict(value.items()),), OrderedDict),
+    _Standard(
+        defaultdict,
+        (str | None, dict),
+        _split_defaultdict,
+        lambda name, items: defaultdict(None if name is None else FACTORIES[name], items),
+    ),
+    _Standard(Decimal, (str,), lambda value: (str(value),), Decimal),
+    _Standard(UUID, (bytes,), lambda value: (value.bytes,), lambda data: UUID(bytes=data)),
+    _Standard(date, (str,), lambda value: (value.isoformat(),), date.fromisoformat),
+    _Standard(timedelta, (int, int, int), lambda value: (value.days, value.seconds, value.microseconds), timedelta),
+    _clock(datetime),
+    _clock(time),
+)

@@ -1,0 +1,121 @@
+"""The binary format of values.
+
+A value starts with a tag byte. ``n`` is an unsigned LEB128 number of at most four bytes::
+
+    0x00-0x7f                  the integers 0 to 127
+    0x80-0x9f  UTF-8           a string of up to 31 bytes
+    NONE, FALSE, TRUE
+    FLOAT      8 bytes         IEEE 754, little-endian
+    INT        n, n bytes      two's complement, little-endian
+    STR        n, n bytes      UTF-8, in which surrogates are allowed
+    BYTES      n, n bytes
+    LIST       n, n values     likewise TUPLE
+    SET        n, n values     sorted by their encodings; likewise FROZENSET
+    DICT       n, n values     keys and values alternate
+    OBJECT     n, n values     a string, the header, and then the parts of a value of any other type
+
+The header is ``:UUID`` for a standard type, ``=Color`` for an enum, and otherwise the names of a class and its fields,
+separated by newlines. Every value is self-contained, so one can be skipped, kept or displayed without its class.
+
+MessagePack is not used because it would need an extension for nearly everything, including tuples.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Final, NamedTuple
+
+# Keep in sync with _speedups/packing.pyx.
+SHORT_STR: Final = 0x80
+NONE, FALSE, TRUE, FLOAT, INT, STR, BYTES, LIST, TUPLE, SET, FROZENSET, DICT, OBJECT = range(0xA0, 0xAD)
+#: The maximum number of containers within each other.
+DEPTH_MAX: Final = 64
+#: The maximum size of an encoded value, in bytes.
+SIZE_MAX: Final = 64 * 1024 * 1024
+
+STANDARD_PREFIX: Final = ":"
+ENUM_PREFIX: Final = "="
+SEPARATOR: Final = "\n"
+#: The pseudo-field that holds what a pydantic model has besides its fields.
+MODEL_STATE: Final = "*"
+
+DOUBLE: Final = struct.Struct("<d")
+_CONSTANTS: Final = {NONE: None, FALSE: False, TRUE: True}
+
+
+class Node(NamedTuple):
+    """A container that was parsed without building it."""
+
+    tag: int
+    children: list[Any]
+
+
+class Cursor:
+    """Reads the format without any class. All methods raise ValueError for malformed data."""
+
+    def __init__(self, data: bytes) -> None:
+        if len(data) > SIZE_MAX:
+            raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
+        self.data = data
+        self.position = 0
+
+    def take(self, size: int) -> bytes:
+        start = self.position
+        self.position = end = start + size
+        if end > len(self.data):
+            raise ValueError("the value is truncated")
+        return self.data[start:end]
+
+    def head(self) -> tuple[int, int]:
+        """Read a tag, and the number of bytes or values that follow it."""
+        tag = self.take(1)[0]
+        if tag < INT:
+            return tag, tag - SHORT_STR if SHORT_STR <= tag < NONE else 8 * (tag == FLOAT)
+        if tag > OBJECT:
+            raise ValueError(f"unknown tag {tag}")
+        number = 0
+        for shift in (0, 7, 14, 21):
+            byte = self.take(1)[0]
+            number |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                if number > len(self.data) - self.position:
+                    break
+                return tag, number
+        raise ValueError("the value is truncated")
+
+    def scalar(self, tag: int, size: int) -> Any:
+        if tag < SHORT_STR:
+            return tag
+        if tag < NONE or tag == STR:
+            return self.take(size).decode("utf-8", "surrogatepass")
+        if tag == INT:
+            return int.from_bytes(self.take(size), "little", signed=True)
+        if tag == FLOAT:
+            return DOUBLE.unpack(self.take(size))[0]
+        return self.take(size) if tag == BYTES else _CONSTANTS[tag]
+
+    def parse(self, depth: int = DEPTH_MAX) -> Any:
+        """Read a scalar or a `Node`."""
+        tag, count = self.head()
+        if tag < LIST:
+            return self.scalar(tag, count)
+        check_container(tag, count, depth)
+        children = [self.parse(depth - 1) for _ in range(min(count, 1))]
+        if tag == OBJECT and type(children[0]) is not str:
+            raise ValueError("an object has no header")
+        children += [self.parse(depth - 1) for _ in range(count - 1)]
+        return Node(tag, children)
+
+    def finish(self) -> None:
+        if self.position != len(self.data):
+            raise ValueError("the value is followed by other data")
+
+
+def check_container(tag: int, count: int, depth: int) -> None:
+    """Raise ValueError if a container is malformed, or if ``depth`` levels are not enough for it."""
+    if depth <= 0:
+        raise ValueError(f"the value is nested more than {DEPTH_MAX} levels deep")
+    if tag == DICT and count % 2:
+        raise ValueError("a key has no value")
+    if tag == OBJECT and not count:
+        raise ValueError("an object has no header")

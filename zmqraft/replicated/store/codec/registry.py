@@ -1,0 +1,178 @@
+"""The classes that one codec knows, and the uncommon cases that the loops in `packing` hand over."""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from decimal import Decimal
+from enum import Enum
+from itertools import islice
+from typing import Any, Final
+
+from zmqraft.errors import shown
+from zmqraft.replicated.store.codec.discovery import stored_name
+from zmqraft.replicated.store.codec.frozen import ReadOnly, freeze
+from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS, EnumKind, Kind, RefusedError
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, SEPARATOR, Cursor
+from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape, shape_of
+
+#: The maximum number of keys with the same hash in one dict or set. Inserting them takes quadratic time.
+COLLISIONS_MAX: Final = 64
+_BUILT_IN: Final = (int, float, str, bytes, list, tuple, set, frozenset, dict)
+_ADD_TYPE: Final = "name it in an annotation of a command, or pass it as in Peer(..., types=[{}])"
+
+
+class UnknownFields:
+    """The stored fields of one instance that its class does not have, still encoded.
+
+    Attributes:
+        is_kept: Whether they were encoded again.
+    """
+
+    def __init__(self, shape: Shape, value: Any, fields: dict[str, bytes], decode: Callable[[bytes], Any]) -> None:
+        self.shape = shape
+        self.value = value
+        self.fields = fields
+        self.decode = decode
+        self.is_kept = False
+
+    def split(self, depth: int) -> tuple[str, Sequence[Any], Sequence[bytes]]:
+        """Return the header, the known parts and the encoded parts, which may have ``depth`` levels."""
+        for data in self.fields.values():
+            Cursor(data).parse(depth)
+        parts = list(self.shape.split(self.value))
+        if isinstance(self.shape, ModelShape):
+            parts[-1] = self.shape.state(self.value)  # the short form would mark the unknown fields as set
+        self.is_kept = True
+        return SEPARATOR.join((self.shape.header, *self.fields)), parts, list(self.fields.values())
+
+
+class Registry:
+    """Maps classes and headers to their `Kind`. Immutable."""
+
+    freeze = staticmethod(freeze)
+
+    def __init__(self, classes: dict[str, list[type]]) -> None:
+        self._classes = classes
+        self.shapes: dict[str, Shape] = {}
+        self.enums: dict[str, EnumKind] = {}
+        for name, (cls, *tied) in classes.items():
+            if tied:
+                continue
+            if issubclass(cls, Enum):
+                self.enums[name] = EnumKind(cls, name)
+            elif shape := shape_of(cls, name):
+                self.shapes[name] = shape
+        kinds = (*STANDARD_KINDS, *self.shapes.values(), *self.enums.values())
+        self.by_class: dict[type, Kind] = {kind.cls: kind for kind in kinds}
+        self.by_header: dict[str, Kind] = {kind.header: kind for kind in kinds}
+
+    def parse_header(self, header: str, count: int) -> tuple[Shape, list[str]]:
+        """Return the shape and the field names for a header that is not in `by_header`, or raise ValueError."""
+        name, *names = header.split(SEPARATOR)
+        if name not in self.shapes:
+            name = name.removeprefix(ENUM_PREFIX)
+            if len(self._classes.get(name, ())) > 1:
+                raise ValueError(self._name_clash(name, self._classes[name]))
+            if name in self._classes:
+                raise ValueError(f"{name} was stored as another kind of class than it is now")
+            raise ValueError(f"the class {shown(name)} is unknown here; update the code, or {_ADD_TYPE.format('...')}")
+        if not count == len(names) == len(set(names)):
+            raise ValueError(f"malformed {name}")
+        return self.shapes[name], names
+
+    def thaw(self, value: Any) -> Any:
+        """Return a mutable copy of a read-only value. Raise `RefusedError` for any other, whose class is unknown."""
+        cls = type(value)
+        if issubclass(cls, ReadOnly):
+            return copy.copy(value)
+        if value is UNSET:
+            raise RefusedError(ValueError, value, "a field is not set; assign it, or give it a default")
+        if hasattr(cls, "__zmqraft_not_a_value__"):
+            remedy = cls.__zmqraft_not_a_value__
+        elif issubclass(cls, Enum) or shape_of(cls, ""):
+            name = stored_name(cls)
+            others = self._classes.get(name)
+            remedy = self._name_clash(name, [cls, *others]) if others else _ADD_TYPE.format(cls.__name__)
+        elif base := next((base for base in cls.__mro__ if base in _BUILT_IN or base in self.by_class), None):
+            remedy = f"it would come back as a plain {base.__name__}, so convert it to one"
+        else:
+            remedy = "use built-in types, a dataclass, NamedTuple, enum, attrs class or pydantic model"
+        raise RefusedError(TypeError, value, f"a value of type {cls.__name__} cannot be stored: {remedy}")
+
+    def too_deep(self, value: Any) -> RefusedError:
+        return RefusedError(ValueError, value, f"the value contains itself, or has more than {DEPTH_MAX} levels")
+
+    def aliased(self, value: Any) -> RefusedError:
+        reason = (
+            f"the same {type(value).__name__} is in two places, and would come back as two separate values; "
+            "store a copy (copy.deepcopy), or a key that refers to it"
+        )
+        return RefusedError(ValueError, value, reason)
+
+    def check_keys(self, keys: Collection[Any]) -> None:
+        """Raise `RefusedError` if keys are equal, or if their hash collisions make a dict or set slow to build."""
+        hashes = list(map(hash, keys))
+        if len(set(hashes)) == len(hashes):
+            return
+        counts = Counter(hashes)
+        colliding = [key for key, code in zip(keys, hashes, strict=True) if counts[code] > 1]
+        inside = [value for _, value in self._walk(colliding)]
+        # Colliding keys get compared. That takes quadratic time for sets with collisions of their own, and between
+        # a Decimal and a huge integer.
+        if (
+            max(counts.values()) > COLLISIONS_MAX
+            or any(type(each) is frozenset and len(set(map(hash, each))) < len(each) for each in inside)
+            or (Decimal in map(type, inside) and any(type(each) is int and each.bit_length() > 1024 for each in inside))
+        ):
+            raise RefusedError(ValueError, keys, "too many keys have the same hash; use strings as keys")
+        if len(set(colliding)) < len(colliding):
+            raise RefusedError(ValueError, keys, "two keys of a dict or set are equal")
+
+    def explain(self, error: RefusedError, root: Any) -> Exception:
+        """Return the exception for the user, with the path of the refused value in ``root``."""
+        places = (_format_path(path) for path, value in self._walk(root) if value is error.value)
+        where = " and ".join(filter(None, islice(places, 2 if error.error_class is ValueError else 1)))
+        return error.error_class(f"{where}: {error}" if where else str(error))
+
+    def _walk(self, root: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield everything in a value with its path, a linked list of (parent, format, key). Tolerates cycles."""
+        stack: list[tuple[Any, Any]] = [(None, root)]
+        entered = {}
+        while stack:
+            path, value = stack.pop()
+            yield path, value
+            if id(value) not in entered:
+                entered[id(value)] = value
+                stack += reversed([((path, form, key), child) for form, key, child in self._children(value)])
+
+    def _children(self, value: Any) -> Iterator[tuple[str, Any, Any]]:
+        shape = self.by_class.get(value.__class__ if issubclass(type(value), ReadOnly) else type(value))
+        if isinstance(shape, ModelShape):
+            for fields in (vars(value), value.__pydantic_extra__, value.__pydantic_private__):
+                yield from ((".", name, child) for name, child in (fields or {}).items())
+        elif isinstance(shape, Shape):
+            yield from ((".", name, getattr(value, name, None)) for name in shape.names)
+        elif issubclass(type(value), dict):
+            for key, child in dict.items(value):
+                yield "{}", key, key
+                yield "[]", key, child
+        elif issubclass(type(value), list | tuple | deque):
+            yield from (("[]", index, child) for index, child in enumerate(value))
+        elif issubclass(type(value), set | frozenset):
+            yield from (("{}", child, child) for child in value)
+
+    @staticmethod
+    def _name_clash(name: str, classes: list[type]) -> str:
+        places = " and ".join(dict.fromkeys(f"{cls.__module__}.{cls.__qualname__}" for cls in classes))
+        return f"several classes are named {name} ({places}); rename one, or choose with Peer(..., types=[{name}])"
+
+
+def _format_path(path: Any) -> str:
+    steps = []
+    while path is not None:
+        path, form, key = path
+        steps.append(f".{key}" if form == "." else f"{form[0]}{shown(key)}{form[1]}")
+    text = "".join(reversed(steps))
+    return text if len(text) <= 200 else f"{text[:200]}..."

@@ -1,0 +1,252 @@
+"""How instances of dataclasses, NamedTuples, attrs classes and pydantic models are split into fields, and joined.
+
+Like `copy.copy`, joining runs no constructor or validator. Neither attrs nor pydantic is ever imported.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple
+
+from zmqraft.replicated.store.codec.frozen import freeze, read_only_class
+from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
+from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR
+
+_ATTRS_HASH: Final = "_attrs_cached_hash"
+
+
+class _Unset:
+    def __repr__(self) -> str:
+        return "<unset>"
+
+
+#: Stands for a required field that an upgrade has yet to set.
+UNSET: Final = _Unset()
+
+
+class Default(NamedTuple):
+    """The default of a field: a function of the other fields, and the user's factory if there is one."""
+
+    make: Callable[[dict[str, Any]], Any]
+    factory: Any = None
+
+
+def shape_of(cls: type, name: str) -> Shape | None:
+    """Return the shape of a class, or None if its instances are not values."""
+    if hasattr(cls, "__zmqraft_not_a_value__"):
+        return None
+    if issubclass(cls, tuple):
+        return _TupleShape(cls, name) if hasattr(cls, "_field_defaults") else None
+    if hasattr(cls, "__pydantic_fields_set__"):
+        return ModelShape(cls, name) if cls.__module__.partition(".")[0] != "pydantic" else None
+    if not (dataclasses.is_dataclass(cls) or hasattr(cls, "__attrs_attrs__")):
+        return None
+    try:
+        object.__new__(cls)
+    except TypeError:  # abstract, or derived from a built-in type whose content is not in the fields
+        return None
+    if dataclasses.is_dataclass(cls):
+        return Shape(cls, name, dict(_dataclass_defaults(cls)), is_mutable=not cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+    return Shape(cls, name, dict(_attrs_defaults(cls)), is_mutable=cls.__setattr__.__name__ != "_frozen_setattrs")
+
+
+def slots_of(cls: type) -> Iterator[tuple[type, str]]:
+    """Yield the slots of a class, each with the base that declares it."""
+    for base in cls.__mro__:
+        if "__slots__" in vars(base):
+            yield from ((base, name) for name, member in vars(base).items() if type(member) is MemberDescriptorType)
+
+
+class Shape(Kind):
+    """A class with named fields.
+
+    Attributes:
+        defaults: The default of each field, or None if it is required.
+        names: The names of the fields.
+        stored_names: The names of the parts, in order.
+    """
+
+    def __init__(self, cls: type, name: str, defaults: dict[str, Default | None], *, is_mutable: bool) -> None:
+        self.name = name
+        self.defaults = defaults
+        self.names = tuple(defaults)
+        self.stored_names = dict.fromkeys((*defaults, MODEL_STATE) if isinstance(self, ModelShape) else defaults)
+        super().__init__(cls, SEPARATOR.join((name, *self.stored_names)), is_mutable=is_mutable)
+        # The slots that attrs and pydantic add are caches or are handled separately.
+        self._other_slots = [
+            slot
+            for base, slot in slots_of(cls)
+            if slot not in defaults and "__attrs_attrs__" not in vars(base) and not slot.startswith("__pydantic_")
+        ]
+        self._caches_hash = _ATTRS_HASH in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ())
+        if type(self) is Shape and not self._other_slots and not self._caches_hash:
+            self.plain_names = self.names
+
+    @cached_property
+    def volatile_names(self) -> frozenset[str]:
+        """The fields whose default may differ between calls."""
+        return frozenset(name for name, each in self.defaults.items() if each and not _is_constant(each.factory))
+
+    def split(self, value: Any) -> Sequence[Any]:
+        for name in (*getattr(value, "__dict__", ()), *self._other_slots):
+            if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
+                reason = f"{self.name}.{name} is not a field, so it would be lost; declare it as a field"
+                raise RefusedError(TypeError, value, reason)
+        parts = [self._get(value, name) for name in self.names]
+        for name, part in zip(self.names, parts, strict=True):
+            if part is UNSET:
+                raise RefusedError(ValueError, value, f"{self.name}.{name} is not set; assign it, or give it a default")
+        return parts
+
+    def join(self, parts: list[Any]) -> Any:
+        return self._build(self.cls, parts)
+
+    def join_frozen(self, parts: list[Any]) -> Any:
+        return self._build(self._read_only_class if self.is_mutable else self.cls, parts)
+
+    def _get(self, value: Any, name: str) -> Any:
+        return getattr(value, name, UNSET)
+
+    def _is_cache(self, name: str) -> bool:
+        return name in ("__orig_class__", _ATTRS_HASH) or isinstance(getattr(self.cls, name, None), cached_property)
+
+    def _check_count(self, parts: list[Any]) -> None:
+        if len(parts) != len(self.stored_names):
+            raise ValueError(f"malformed {self.name}")
+
+    def _build(self, cls: type, parts: list[Any]) -> Any:
+        self._check_count(parts)
+        value: Any = object.__new__(cls)
+        for name, part in zip(self.names, parts, strict=True):
+            if part is not UNSET:
+                object.__setattr__(value, name, part)
+        if self._caches_hash:
+            object.__setattr__(value, _ATTRS_HASH, None)
+        return value
+
+    def _thaw(self, value: Any) -> Any:
+        return self.join(list(self.split(value)))
+
+    @cached_property
+    def _read_only_class(self) -> type:
+        return read_only_class(self.cls, self._thaw)
+
+
+class _TupleShape(Shape):
+    def __init__(self, cls: Any, name: str) -> None:
+        defaults = dict.fromkeys(cls._fields) | {key: _constant(each) for key, each in cls._field_defaults.items()}
+        super().__init__(cls, name, defaults, is_mutable=False)
+
+    def _build(self, cls: Any, parts: list[Any]) -> Any:
+        self._check_count(parts)
+        return tuple.__new__(cls, parts)
+
+
+class ModelShape(Shape):
+    """A pydantic model. Its last part is (fields that were set, extras, private attributes), or None if trivial."""
+
+    def __init__(self, cls: Any, name: str) -> None:
+        defaults = {key: _model_default(field) for key, field in cls.model_fields.items()}
+        super().__init__(cls, name, defaults, is_mutable=not cls.model_config.get("frozen"))
+        self._allows_extra = cls.model_config.get("extra") == "allow"
+
+    def state(self, value: Any) -> tuple[Any, ...]:
+        """Return the last part in its explicit form."""
+        return tuple(sorted(value.__pydantic_fields_set__)), value.__pydantic_extra__, value.__pydantic_private__
+
+    def split(self, value: Any) -> Sequence[Any]:
+        is_trivial = (
+            value.__pydantic_extra__ is None
+            and value.__pydantic_private__ is None
+            and value.__pydantic_fields_set__ == self.defaults.keys()
+        )
+        return [*super().split(value), None if is_trivial else self.state(value)]
+
+    def join_frozen(self, parts: list[Any]) -> Any:
+        value = super().join_frozen(parts)
+        for name in ("__pydantic_extra__", "__pydantic_private__"):
+            if getattr(value, name) is not None:
+                object.__setattr__(value, name, freeze(getattr(value, name)))
+        return value
+
+    def _get(self, value: Any, name: str) -> Any:
+        return vars(value).get(name, UNSET)  # getattr would warn about deprecated fields
+
+    def _build(self, cls: Any, parts: list[Any]) -> Any:
+        self._check_count(parts)
+        given, extra, private = (self.names, None, None) if parts[-1] is None else parts[-1]
+        for names in (given, extra or (), private or ()):
+            if not isinstance(names, tuple | dict) or not all(type(name) is str for name in names):
+                raise ValueError(f"malformed {self.name}")
+        value = object.__new__(cls)
+        vars(value).update({name: part for name, part in zip(self.names, parts, strict=False) if part is not UNSET})
+        object.__setattr__(value, "__pydantic_fields_set__", set(given))
+        if not cls.__pydantic_root_model__:
+            extra = {**(extra or {})} if self._allows_extra or extra is not None else None
+            private = {**(private or {})} if cls.__private_attributes__ or private is not None else None
+            for name, attribute in cls.__private_attributes__.items():
+                if private is not None and name not in private and (default := _model_default(attribute)):
+                    private[name] = default.make(vars(value))
+            object.__setattr__(value, "__pydantic_extra__", extra)
+            object.__setattr__(value, "__pydantic_private__", private)
+        return value
+
+
+def _constant(value: object) -> Default:
+    return Default(lambda _: value)
+
+
+def _factory(factory: Callable[[], Any]) -> Default:
+    return Default(lambda _: factory(), factory)
+
+
+def _is_constant(factory: Any) -> bool:
+    if factory is None or factory in FACTORIES.values():
+        return True
+    if not isinstance(factory, type):
+        return False
+    hooks = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
+    shape = shape_of(factory, "")
+    return shape is not None and not shape.volatile_names and not any(getattr(factory, hook, None) for hook in hooks)
+
+
+def _model_default(field: Any) -> Default | None:
+    if getattr(field, "default_factory_takes_validated_data", False):
+        return Default(field.default_factory, field.default_factory)
+    if field.default_factory is not None:
+        return _factory(field.default_factory)
+    return None if field.default is sys.modules["pydantic_core"].PydanticUndefined else _constant(field.default)
+
+
+def _dataclass_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
+    model_fields = getattr(cls, "__pydantic_fields__", {})
+    for field in dataclasses.fields(cls):
+        if field.name in model_fields:
+            yield field.name, _model_default(model_fields[field.name])
+        elif field.default_factory is not dataclasses.MISSING:
+            yield field.name, _factory(field.default_factory)
+        else:
+            yield field.name, None if field.default is dataclasses.MISSING else _constant(field.default)
+
+
+def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
+    attr = sys.modules["attr"]
+
+    def from_self(factory: Callable[[Any], Any]) -> Default:
+        def make(fields: dict[str, Any]) -> Any:
+            partial = object.__new__(cls)
+            for name, value in fields.items():
+                object.__setattr__(partial, name, value)
+            return factory(partial)
+
+        return Default(make, factory)
+
+    for field in cls.__attrs_attrs__:
+        if isinstance(field.default, attr.Factory):
+            yield field.name, (from_self if field.default.takes_self else _factory)(field.default.factory)
+        else:
+            yield field.name, None if field.default is attr.NOTHING else _constant(field.default)
