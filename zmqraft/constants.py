@@ -99,6 +99,9 @@ OBJECT_TYPES: Final = frozenset({OBJECT_QUERY, OBJECT_CALL, OBJECT_ANNOUNCE})
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"
+#: Extension: the prefix of the only frame of the response to a raw update that an exclusive state machine refuses. The
+#: reason follows. zmq-raft reads the frame as false, a permanent rejection.
+UPDATE_REFUSED: Final = b"\0"
 
 # Status of a ConfigUpdate reply.
 CONFIG_NOT_LEADER: Final = 0

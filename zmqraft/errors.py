@@ -109,7 +109,10 @@ class AccessDeniedError(RequestError):
 
 
 class NotSupportedError(RequestError):
-    """The peer does not support the request, because it runs zmq-raft or an older version of zmqraft."""
+    """The peer does not support the request.
+
+    It runs zmq-raft or an older version of zmqraft, or it received a raw update although it serves replicated objects.
+    """
 
 
 class RequestExpiredError(RequestError):

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
+from support.exclusive import Appender
+from support.local_cluster import cluster_settings, wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient
 from support.process_cluster import SECRET
@@ -17,7 +19,7 @@ from zmqraft.api import SnapshotContext
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotSupportedError
 from zmqraft.protocol import EntryType, LogEntry, request_id_seconds
-from zmqraft.server import FileLog, RaftPersistence
+from zmqraft.server import FileLog, RaftPersistence, build_peer
 from zmqraft.testing.entries import batch_of, make_entry
 
 CROSSED = [(PYTHON, NODE), (NODE, PYTHON)]
@@ -239,3 +241,14 @@ def check_chunks(chunks: list[SnapshotChunk], offset: int) -> None:
         offset += len(chunk.data)
     assert offset == len(SNAPSHOT)
     assert chunks
+
+
+def test_node_client_reads_but_cannot_write_an_exclusive_log(tmp_path: Path) -> None:
+    (settings,) = cluster_settings(tmp_path, 1, secret=SECRET.encode())
+    machine = Appender()
+    with build_peer(settings, state_machine=lambda _: machine) as peer, NodeClient([peer.url]) as client:
+        with pytest.raises(RequestExpiredError):
+            client.request_update(None, b"raw")
+        peer.call_soon(lambda: machine.append(b"a", b"b"))
+        wait_for(lambda: peer.engine.last_applied == 3, "the entries")
+        assert [entry.data for entry in client.stream_entries(1)] == [b"a", b"b"]

@@ -8,9 +8,12 @@ from typing import Any, TypeVar
 import pytest
 
 from support.exclusive import Appender
-from support.virtual_cluster import SECRET, Peer, VirtualCluster
-from zmqraft.constants import OBJECT_CALL, OBJECT_QUERY
-from zmqraft.errors import LocalProtocolError
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
+from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_CALL, OBJECT_QUERY, UPDATES
+from zmqraft.errors import ConfigurationError, LocalProtocolError
+from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.protocol.packing import pack_updates
+from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY
 
 _Result = TypeVar("_Result")
 
@@ -122,7 +125,7 @@ def test_configuration_entries_do_not_move_accepted_entries() -> None:
     cluster, (leader, kept, _) = exclusive()
     expected: dict[int | None, bytes] = {}
 
-    def append() -> None:
+    def append_once() -> None:
         # Only after progress, or the peer would spin.
         if cluster.now not in times:
             times.add(cluster.now)
@@ -130,7 +133,7 @@ def test_configuration_entries_do_not_move_accepted_entries() -> None:
             expected[machine(leader).append(data)] = data
 
     times: set[float] = set()
-    machine(leader).on_tick = append
+    machine(leader).on_tick = append_once
     cluster.change([leader.id, kept.id])
     machine(leader).on_tick = lambda: None
     cluster.run(0.1)
@@ -207,3 +210,108 @@ def test_state_machine_triggers_and_defers_compaction() -> None:
     assert leader.log.snapshot.index == index
     stopped.start()
     cluster.run_until(lambda: machine(stopped).data == [b"a", b"b"])
+
+
+# --- refusals -----------------------------------------------------------------------------------------------------
+
+
+def test_refuses_raw_updates() -> None:
+    cluster, (leader, follower, _) = exclusive()
+    last, batch_id = leader.log.last_index, new_request_id(cluster.wall)
+    updates = pack_updates([(new_request_id(cluster.wall), b"raw") for _ in range(2)])
+    cluster.request(leader.id, batch_id, Protocols.UPDATES.encode_request(UPDATES, SECRET, *updates))
+    request_ids = [batch_id, cluster.update(leader.id, b"raw"), cluster.update(follower.id, b"raw")]
+    cluster.run(0.1)
+    assert [*map(cluster.result, request_ids)] == [(False, ABSENT)] * 3
+    assert leader.log.last_index == last
+    assert leader.running.status(leader.now())["updatesRefused"]["raw update"] == 3
+
+
+def make_different(peer: Peer, kind: str) -> None:
+    """Make a peer that has an ordinary state machine differ from the others in one of three ways."""
+    others = [other for other in peer.cluster.peers.values() if other is not peer]
+    make_exclusive(*([peer] if kind == "exclusive" else others))
+    if kind == "zmq-raft":
+        peer.cluster.zmq_raft_ids.add(peer.id)
+        peer.roll_back()
+
+
+KINDS = ["exclusive", "ordinary", "zmq-raft"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_different_kinds_do_not_bootstrap(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    first, _, odd = cluster.peers.values()
+    make_different(odd, kind)
+    cluster.start()
+    cluster.run(5.0)
+    assert not cluster.leaders
+    status = first.running.status(first.now())
+    assert status["rejections"] == {"3": {"reason": "wrong state machine", "by": "3"}}
+    assert status["admission"]["waitingFor"] == ["3"]
+    served = "by 3, but not by 1" if kind == "exclusive" else "by 1, but not by 3"
+    assert served in status["admission"]["message"]
+    assert f"1: replicated objects are served {served}. {STATE_MACHINE_REMEDY}" in caplog.messages
+    assert STATE_MACHINE_REMEDY in (first.running.admission.override(first.now()) or "")
+
+
+def test_bootstraps_after_the_odd_peer_is_restarted() -> None:
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    odd = cluster.peers["3"]
+    make_different(odd, "ordinary")
+    cluster.start()
+    cluster.run(2.0)
+    cluster.crash(odd.id)
+    make_exclusive(odd)
+    odd.start()
+    leader = cluster.leader()
+    in_peer(leader, lambda: machine(leader).append(b"a"))
+    cluster.run_until(lambda: machine(odd).data == [b"a"])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_different_kind_does_not_join(kind: str) -> None:
+    cluster = VirtualCluster(2, is_bootstrapped=False)
+    odd = cluster.add("3", "123")
+    make_different(odd, kind)
+    cluster.start("1", "2")
+    cluster.leader()
+    cluster.crash("1", "2")
+    for peer in cluster.peers.values():
+        peer.configured = [*"123"]
+    cluster.start()
+    cluster.run(5.0)
+    leader = cluster.leader()
+    request_id = cluster.request_change(leader.id, "123")
+    cluster.run(2.0)
+    status, error = cluster.change_result(request_id) or (None, None)
+    assert (status, STATE_MACHINE_REMEDY in str(error)) == (CONFIG_BAD, True)
+    assert (leader.members, odd.log.last_index) == ("12", 0)
+
+
+def test_same_kind_joins() -> None:
+    cluster, (leader, *_) = exclusive(2)
+    in_peer(leader, lambda: machine(leader).append(b"a"))
+    new = cluster.add("3", "123")
+    make_exclusive(new)
+    new.start()
+    cluster.change("123")
+    cluster.run_until(lambda: new.role == "follower" and machine(new).data == [b"a"])
+
+
+def test_ignores_a_zmq_raft_leader() -> None:
+    cluster, (leader, follower, _) = exclusive()
+    term, last = leader.term, leader.log.last_index
+    cluster.inject(follower.id, 1, append(term + 1, last, term, last, entry(last + 1, term + 1), leader=leader.id))
+    cluster.run(0.01)
+    assert (follower.term, follower.log.last_index) == (term, last)
+    assert follower.running.dropped["wrong state machine"] == 1
+
+
+def test_refuses_the_log_of_an_ordinary_state_machine() -> None:
+    cluster, (peer,) = settled(1)
+    cluster.crash(peer.id)
+    make_exclusive(peer)
+    with pytest.raises(ConfigurationError, match="without replicated objects"):
+        peer.start()

@@ -158,6 +158,8 @@ def skip(data_dir: str, indexes: tuple[int, ...]) -> None:
 
     The state machine restarts from the last snapshot and receives an empty entry instead. The entry stays in the log,
     visible to clients. To undo this before the restart, delete skipped.json in DATA_DIR.
+
+    The entries of replicated objects cannot be skipped, because they hold committed data instead of commands.
     """
     from zmqraft.server.runtime.offline import skip_entries
     from zmqraft.server.runtime.skipped_entries import describe_entry

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zmqraft.client import LogInfo
 from zmqraft.protocol.url import split_key, with_key
-from zmqraft.server.engine.peers.identities import Rejection
+from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.utils import PeerResponse
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
@@ -218,6 +218,8 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         if (admission := peer.status["admission"]) is None:
             continue
         awaited = admission["waitingFor"]
+        if Rejection.WRONG_STATE_MACHINE in [rejection["reason"] for rejection in peer.status["rejections"].values()]:
+            continue  # See `_misrouted`.
         if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
             continue  # Members reject an unknown key, so this peer's view is misleading. See `_non_members`.
         down = set(awaited) - {other.id for other in cluster.reachable}
@@ -246,7 +248,14 @@ def _misrouted(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.zmqraft_peers:
         for peer_id, rejection in peer.status["rejections"].items():
             is_wrong_peer = rejection["reason"] == Rejection.WRONG_PEER
-            if is_wrong_peer or (rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in reachable):
+            if rejection["reason"] == Rejection.WRONG_STATE_MACHINE:
+                yield Finding(
+                    "wrong state machine",
+                    (peer.id, peer_id),
+                    f"{peer.id} cannot share a cluster with {peer_id}: only one of them serves replicated objects.",
+                    f"{STATE_MACHINE_REMEDY}.",
+                )
+            elif is_wrong_peer or (rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in reachable):
                 yield Finding(
                     "wrong address",
                     (peer.id, peer_id),

@@ -22,6 +22,7 @@ from zmqraft.constants import (
     CONFIG_UPDATE,
     CONSUMER_UPDATE,
     REQUEST_UPDATE,
+    UPDATE_REFUSED,
     UPDATES,
 )
 from zmqraft.errors import (
@@ -29,6 +30,7 @@ from zmqraft.errors import (
     ConfigUpdateRefusedError,
     DiskFullError,
     LocalProtocolError,
+    NotSupportedError,
     RemoteProtocolError,
     RequestExpiredError,
 )
@@ -278,6 +280,8 @@ class UpdateRequest(Request):
         if not ok:
             if reason is not None:
                 session.fail(self, DiskFullError(f"the leader refused the update: {reason}"))
+            elif refusal := _decode_refusal(frames):
+                session.fail(self, NotSupportedError(f"the peer refused the update: {refusal}"))
             elif value is ABSENT:
                 session.fail(self, _expired_error(self))
             else:
@@ -331,7 +335,7 @@ class BatchUpdateRequest(UpdateRequest):
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         ok, value = Protocols.UPDATES.decode_response(frames)
-        if not ok and value is ABSENT:
+        if not ok and value is ABSENT and not _decode_refusal(frames):
             session.replace(self, self.unbatch(), now)
         else:
             super().receive(frames, session, now)
@@ -547,6 +551,11 @@ def _decode_index(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise RemoteProtocolError(f"expected a positive integer as the index of an entry, not {value!r:.100}")
     return value
+
+
+def _decode_refusal(frames: Sequence[bytes]) -> str:
+    """Return why a negative reply refuses all raw updates, or "" if it does not."""
+    return b"".join(frames[:1]).removeprefix(UPDATE_REFUSED).decode(errors="replace")
 
 
 def _expired_error(request: Request) -> RequestExpiredError:

@@ -152,11 +152,13 @@ class Engine:
         #: Malformed messages, by socket identity. The host clears this.
         self.malformed: Counter[bytes] = Counter()
 
-        record = load_record(settings, log, persistence, self._nonces)
+        record = load_record(settings, log, persistence, self._nonces, is_exclusive=self.is_exclusive)
         raft = open_raft(settings, log, persistence, last_applied, now, random, is_admitted=record.is_admitted)
         self.raft = raft
         last_applied = max(last_applied, log.snapshot.index)
-        self._identities = identities = Identities(settings.id, persistence.cluster_id, run_id)
+        self._identities = identities = Identities(
+            settings.id, persistence.cluster_id, run_id, is_exclusive=self.is_exclusive
+        )
         self._poller = poller = Poller(settings.id, settings.secret)
         self._clock = WallClock()
         self._clients = clients = ClientRequests(
@@ -242,7 +244,7 @@ class Engine:
         Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
         """
         if self.is_exclusive:
-            return []
+            return []  # It admits no zmq-raft peer, and has no request ids that one could miss.
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
         if self._outbound.queries_all == all(members.values()):
             self._outbound.queries_all = not self._outbound.queries_all
@@ -255,7 +257,9 @@ class Engine:
 
     def routing_id(self, peer_id: str) -> bytes:
         """Return the ZeroMQ routing id for a new connection to a peer."""
-        return routing_id(self._nonces.randbytes(NONCE_SIZE), peer_id, self._identities.cluster_id)
+        return routing_id(
+            self._nonces.randbytes(NONCE_SIZE), peer_id, self._identities.cluster_id, is_exclusive=self.is_exclusive
+        )
 
     @property
     def catch_up_progress(self) -> CatchUpProgress | None:
@@ -473,9 +477,15 @@ class Engine:
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""
         rejection = self._identities.check(identity)
-        if rejection is not None or self.raft.is_admitted or message_type == constants.CAPABILITIES:
+        if (
+            rejection is not None
+            or message_type == constants.CAPABILITIES
+            or not InboundRpcs.is_peer_type(message_type)
+        ):
             return rejection
-        return Rejection.NOT_ADMITTED if InboundRpcs.is_peer_type(message_type) else None
+        if self.is_exclusive and not is_peer_connection(identity):
+            return Rejection.WRONG_STATE_MACHINE  # As the leader, a zmq-raft peer would accept raw updates.
+        return None if self.raft.is_admitted else Rejection.NOT_ADMITTED
 
     def deny(self, frames: Sequence[bytes], reason: str) -> None:
         """Reject a request that the sender's key does not authorize. ``frames`` are its identity, id and type.
@@ -527,9 +537,7 @@ class Engine:
                 fast_path.suspend()
                 self._outbound.receive_rejection(peer_id, frames, now)
             elif frames and self._poller.is_response(frames[0]):
-                self._poller.receive(peer_id, frames, now)
-                if (report := self._poller.reports.get(peer_id)) is not None:
-                    self.raft.removed.update(report.record.removed)
+                self._receive_poll_response(peer_id, frames, now)
             elif frames and self._catch_up.is_response(frames):
                 self._catch_up.receive(peer_id, frames, now, self._clock.latest)
             else:
@@ -544,6 +552,17 @@ class Engine:
             or self._clients.has_reads
             or self._stage != stage
         )
+
+    def _receive_poll_response(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
+        self._poller.receive(peer_id, frames, now)
+        if (report := self._poller.reports.get(peer_id)) is None:
+            return
+        if report.record.is_exclusive == self.is_exclusive:
+            self.raft.removed.update(report.record.removed)
+        else:
+            # A zmqraft peer would have rejected the poll, but zmq-raft does not check routing ids.
+            del self._poller.reports[peer_id]
+            self._identities.record_rejection(peer_id, Rejection.WRONG_STATE_MACHINE, peer_id, now)
 
     def link_lost(self, peer_id: str, now: float) -> None:
         """Handle the loss of a peer's connection and of the messages queued on it. An iteration must follow."""

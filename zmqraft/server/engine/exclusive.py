@@ -10,13 +10,15 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
-from zmqraft.api import LogBase, StateMachineBase
+from zmqraft.api import LogBase, PersistenceBase, StateMachineBase
 from zmqraft.api.state_machine import PeerHandle
+from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 
-__all__ = ["Caller", "ExclusiveHandle", "ExclusiveStateMachine"]
+__all__ = ["Caller", "ExclusiveHandle", "ExclusiveStateMachine", "check_data"]
 
 
 class ExclusiveHandle(PeerHandle, Protocol):
@@ -84,3 +86,26 @@ class ExclusiveStateMachine(StateMachineBase):
     def wants_snapshot(self) -> bool:
         """Return whether a snapshot is due, regardless of the thresholds. Not called while a snapshot is deferred."""
         return False
+
+
+def check_data(settings: Settings, machine: StateMachineBase, log: LogBase, persistence: PersistenceBase) -> None:
+    """Check that a state machine may use a peer's data. Call this before it sees the snapshot or any entry.
+
+    Raises:
+        ConfigurationError: The log was written with the other kind of state machine, or `check_log` refuses it.
+    """
+    is_exclusive = isinstance(machine, ExclusiveStateMachine)
+    if isinstance(machine, ExclusiveStateMachine):
+        machine.check_log(log)
+    if log.last_index == 0 or AdmissionRecord.decode(persistence.admission).is_exclusive == is_exclusive:
+        return
+    directory = settings.data.directory
+    if is_exclusive:
+        raise ConfigurationError(
+            f"{directory} holds the log of a cluster without replicated objects; start the peer without objects, or "
+            "use an empty data directory"
+        )
+    raise ConfigurationError(
+        f"{directory} holds replicated objects, which another state machine would corrupt; start the peer with its "
+        "objects (zmqraft run --object), or use an empty data directory"
+    )

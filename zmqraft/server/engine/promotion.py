@@ -90,13 +90,16 @@ class Promotion:
         """Return whether an operator's change may be proposed now.
 
         Raises:
-            ChangeRejectedError: A quorum would need peers that are not admitted and are making no progress.
+            ChangeRejectedError: A quorum would need peers that are not admitted and are making no progress, or a new
+                peer has the other kind of state machine.
         """
         raft, reports = self._raft, self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
         missing = self._awaited_peers(change, now).keys() - admitted
         if not missing:
             return True
+        if mismatched := [peer_id for peer_id in self._identities.mismatched_peers(now) if peer_id in missing]:
+            raise ChangeRejectedError("Error", self._identities.explain_mismatch(mismatched))
         # Keeping up with new writes is not progress: such a peer is blocked by something else, possibly this change.
         copied = {id: report.copied_size for id, report in reports.items() if id in missing and not report.is_caught_up}
         if change is not self._change or copied != self._copied:

@@ -27,6 +27,7 @@ from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
 from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.engine.exclusive import check_data
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.server.runtime.builder import open_log, open_persistence
@@ -38,6 +39,8 @@ from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.fs.rotation import backup_file
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import NEXT_SUFFIX
+from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.records import StateRecord
 
 _T = TypeVar("_T")
 
@@ -143,7 +146,7 @@ def compact_offline(
 
     Raises:
         ConfigurationError: The data directory is in use or has no log, no entry is known to be committed, or the state
-            machine does not support snapshots.
+            machine does not match the data or does not support snapshots.
         CorruptionError: The data is corrupt.
         StorageError: The data cannot be read or written.
     """
@@ -185,6 +188,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     if machine.last_applied > index:
         raise ConfigurationError(f"compaction index {index} is below the last applied index {machine.last_applied}")
     with contextlib.closing(open_persistence(settings)) as persistence:
+        check_data(settings, machine, log, persistence)
         term = persistence.current_term
         config_index, configuration = recover_configurations(settings, log, persistence).base
     log.feed_state_machine(GuardedStateMachine(machine, settings.data.directory), index, term)
@@ -209,13 +213,18 @@ def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
         The entries at ``indexes``.
 
     Raises:
-        ConfigurationError: The data directory is in use or has no log, or an entry cannot be skipped. Nothing was
-            changed.
+        ConfigurationError: The data directory is in use, has no log or holds replicated objects, or an entry cannot be
+            skipped. Nothing was changed.
         CorruptionError: The data is corrupt.
         StorageError: The data cannot be read or written.
     """
     _check_log(data)
     with lock_directory(data.directory):
+        if _is_exclusive(data):
+            raise ConfigurationError(
+                f"{data.directory} holds replicated objects, whose entries cannot be skipped without losing committed "
+                "data; if only this peer fails, delete its data directory to resync from the other peers"
+            )
         skipped = SkippedEntries.load(data.directory)
         # The overlay keeps the log unmodified, even by the crash recovery that opening it performs.
         log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=OverlayFileSystem(OS_FILE_SYSTEM))
@@ -224,6 +233,16 @@ def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
         skipped.terms.update((entry.index, entry.term) for entry in entries)
         skipped.store()
         return entries
+
+
+def _is_exclusive(data: DataSettings) -> bool:
+    """Return whether the log belongs to an exclusive state machine. Opening the state file would need the secret."""
+    if not data.raft_path.is_file():
+        return False
+    with wrap_os_errors(f"read {data.raft_path}"):
+        _, items = read_state_file(OS_FILE_SYSTEM, str(data.raft_path))
+    values = {key: value for item in items if isinstance(item, StateRecord) for key, value in item.values.items()}
+    return AdmissionRecord.decode(values.get("admission")).is_exclusive
 
 
 def _find_entry(log: FileLog, index: int) -> LogEntry:

@@ -31,7 +31,7 @@ from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
-from zmqraft.server.engine.exclusive import ExclusiveStateMachine
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine, check_data
 from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import HostLoop
@@ -524,8 +524,7 @@ class _PeerThread:
         self._settings = settings
         self._state_machine = machine
         self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
-        if exclusive is not None:
-            exclusive.check_log(log)
+        check_data(settings, machine, log, persistence)
         restore_state(machine, log.snapshot)
         self.engine = Engine(
             settings,

@@ -22,7 +22,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
-from zmqraft.server.engine.exclusive import ExclusiveStateMachine
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine, check_data
 from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
@@ -317,8 +317,7 @@ class SimulatedPeer:
         self._open()
         machine = self.machine = self._make_machine()
         self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
-        if exclusive is not None:
-            exclusive.check_log(self.log)
+        check_data(self.settings, machine, self.log, self.persistence)
         restore_state(machine, self.log.snapshot)
         engine = self.engine = Engine(
             self.settings,

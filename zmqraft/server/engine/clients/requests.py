@@ -60,6 +60,11 @@ _REJECTION_REASONS = (
     _NO_SPACE := "disk nearly full",
     _LEADERSHIP_LOST := "leadership lost",
 )
+#: An additional reason, which only an exclusive state machine has, and its explanation for clients.
+_EXCLUSIVE = "raw update"
+_EXCLUSIVE_REPLY = constants.UPDATE_REFUSED + (
+    b"this cluster serves replicated objects, so only their commands can write to its log. Call a command instead"
+)
 #: The request types that are held during a leadership transfer.
 _LEADER_TYPES = (
     constants.REQUEST_UPDATE,
@@ -141,8 +146,8 @@ class ClientRequests:
         self._held: list[tuple[bytes, bytes, Sequence[bytes]]] = []
         self._held_size = 0
         self._handlers: dict[bytes, Callable[[bytes, bytes, Sequence[bytes], float], None]] = {
-            constants.REQUEST_UPDATE: self._request_update,
-            constants.UPDATES: self._request_updates,
+            constants.REQUEST_UPDATE: self._refuse_updates if is_exclusive else self._request_update,
+            constants.UPDATES: self._refuse_updates if is_exclusive else self._request_updates,
             constants.CONFIG_UPDATE: self.config_updates.request,
             constants.CONSUMER_UPDATE: self.config_updates.request_consumer,
             constants.REQUEST_ENTRIES: self._request_entries,
@@ -230,6 +235,16 @@ class ClientRequests:
         else:
             self._await_entry(identity, message_id, last)
 
+    def _refuse_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        """Permanently reject an update or a batch of updates, because the state machine is exclusive."""
+        check_request_id(message_id)
+        count = 1
+        if frames[0] == constants.UPDATES:
+            _, _, table, data, *_ = Protocols.UPDATES.decode_request(frames)
+            count = len(unpack(0, table, data))
+        self.rejected[_EXCLUSIVE] += count
+        self._reply(identity, message_id, [_EXCLUSIVE_REPLY])
+
     def _redirect(self, identity: bytes, message_id: bytes, count: int) -> None:
         """Reject ``count`` updates with a redirect to the leader."""
         self.rejected[_NOT_LEADER] += count
@@ -300,6 +315,7 @@ class ClientRequests:
             self.intake.close()
             return
         if self._is_exclusive:
+            # With these limits, the compiled module consumes no update from the socket.
             index = raft.log.last_index + 1
             self.intake.open(raft.current_term, index, after_seconds=0, before_seconds=0, count_max=0, size_max=0)
             return

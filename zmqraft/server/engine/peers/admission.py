@@ -59,7 +59,9 @@ class Grant(NamedTuple):
     founders: dict[str, str]
 
 
-def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, random: Random) -> AdmissionRecord:
+def load_record(
+    settings: Settings, log: LogBase, persistence: PersistenceBase, random: Random, *, is_exclusive: bool
+) -> AdmissionRecord:
     """Load the admission record, or create one for an empty data directory.
 
     An empty peer that lists only itself is admitted immediately.
@@ -67,6 +69,8 @@ def load_record(settings: Settings, log: LogBase, persistence: PersistenceBase, 
     record = AdmissionRecord.decode(persistence.admission)
     if persistence.admission is None and log.last_index == 0 and persistence.current_term == 0:
         record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
+    if log.last_index == 0:
+        record = replace(record, is_exclusive=is_exclusive)
     if not record.is_admitted and log.last_index == 0 and [peer.id for peer in settings.peers] == [settings.id]:
         return replace(record, is_admitted=True, cluster_id=_cluster_id({settings.id: record.incarnation}))
     return record
@@ -195,7 +199,7 @@ class Admission:
         own_id, recent = self._raft.id, self._poller.recent(now)
         if self._raft.is_admitted:
             return f"{own_id} already belongs to a cluster"
-        if self._state != "bootstrapping" or self._conflicting_peers():
+        if self._state != "bootstrapping" or self._conflicting_peers() or self._identities.mismatched_peers(now):
             return str(self.status(now)["message"])
         if now < self._started_at + REPORT_TTL:
             return f"{own_id} is still discovering the other peers; try again shortly"
@@ -266,7 +270,9 @@ class Admission:
         state, recent = self._state, self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
         unreachable = self._other_members(self._members or self._listed, exclude=recent)
-        if state == "bootstrapping" and (awaited := self._conflicting_peers()):
+        if awaited := self._identities.mismatched_peers(now):
+            reason = self._identities.explain_mismatch(awaited)
+        elif state == "bootstrapping" and (awaited := self._conflicting_peers()):
             reason = f"the peer list differs on {', '.join(awaited)}, and a bootstrap requires identical lists"
         elif state == "bootstrapping":
             awaited = unreachable

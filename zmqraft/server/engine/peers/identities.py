@@ -12,12 +12,15 @@ import enum
 import hashlib
 import logging
 from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 logger = logging.getLogger(__name__)
 
 #: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
 _PREFIX = b"\xffzqr"
+#: The prefix of a sender whose state machine is exclusive.
+_EXCLUSIVE_PREFIX = b"\xffzqx"
 NONCE_SIZE = 8
 _RECEIVER = slice(12, 20)
 _SIZE_MAX = 28
@@ -35,20 +38,29 @@ class Rejection(enum.StrEnum):
     WRONG_PEER = "wrong peer"
     WRONG_CLUSTER = "wrong cluster"
     NOT_ADMITTED = "not admitted"
+    #: Only one of the two peers has an exclusive state machine.
+    WRONG_STATE_MACHINE = "wrong state machine"
+
+
+#: The remedy for `Rejection.WRONG_STATE_MACHINE`.
+STATE_MACHINE_REMEDY = (
+    "Either all members serve replicated objects (zmqraft run --object) or none does, and zmq-raft cannot. Restart "
+    "the peer that differs like the others, and delete its data directory if it then refuses to start"
+)
 
 
 def _digest(peer_id: str) -> bytes:
     return hashlib.sha256(peer_id.encode()).digest()[: _RECEIVER.stop - _RECEIVER.start]
 
 
-def routing_id(nonce: bytes, receiver_id: str, cluster_id: str) -> bytes:
+def routing_id(nonce: bytes, receiver_id: str, cluster_id: str, *, is_exclusive: bool = False) -> bytes:
     """Return the routing id of a connection to a peer. ``nonce`` has `NONCE_SIZE` bytes and makes it unique."""
-    return _PREFIX + nonce + _digest(receiver_id) + bytes.fromhex(cluster_id)
+    return (_EXCLUSIVE_PREFIX if is_exclusive else _PREFIX) + nonce + _digest(receiver_id) + bytes.fromhex(cluster_id)
 
 
 def is_peer_connection(identity: bytes) -> bool:
     """Return whether a routing id belongs to a zmqraft peer, as opposed to a client or a zmq-raft peer."""
-    return identity.startswith(_PREFIX)
+    return identity.startswith((_PREFIX, _EXCLUSIVE_PREFIX))
 
 
 def cluster_of(identity: bytes) -> str:
@@ -80,10 +92,12 @@ class Identities:
         peer_id: The id of this peer.
         cluster_id: The binding cluster id, or None if there is none yet.
         run_id: A random value that identifies this process.
+        is_exclusive: Whether this peer's state machine is exclusive.
     """
 
-    def __init__(self, peer_id: str, cluster_id: str | None, run_id: bytes) -> None:
+    def __init__(self, peer_id: str, cluster_id: str | None, run_id: bytes, *, is_exclusive: bool = False) -> None:
         self.peer_id = peer_id
+        self.is_exclusive = is_exclusive
         #: Empty while unknown, and in a cluster founded by zmq-raft.
         self.cluster_id = cluster_id or ""
         #: Whether the id is *binding*: permanent, and enforced on requests. It becomes binding with the first commit
@@ -109,7 +123,9 @@ class Identities:
             return None
         if self.is_bound and cluster_of(identity) not in ("", self.cluster_id):
             return Rejection.WRONG_CLUSTER
-        return None if identity[_RECEIVER] == self._digest else Rejection.WRONG_PEER
+        if identity[_RECEIVER] != self._digest:
+            return Rejection.WRONG_PEER
+        return None if identity.startswith(_EXCLUSIVE_PREFIX) == self.is_exclusive else Rejection.WRONG_STATE_MACHINE
 
     def record_rejection(self, peer_id: str, rejection: Rejection, responder_id: str, now: float) -> None:
         """Record that ``responder_id`` rejected a request meant for ``peer_id``. Repeats are not logged."""
@@ -129,6 +145,19 @@ class Identities:
                 self.peer_id,
                 peer_id,
             )
+        elif is_first_report and rejection is Rejection.WRONG_STATE_MACHINE:
+            logger.error("%s: %s", self.peer_id, self.explain_mismatch([peer_id]))
+
+    def mismatched_peers(self, now: float) -> list[str]:
+        """Return the peers that were recently found to have the other kind of state machine."""
+        rejections = self.rejections(now).items()
+        return sorted(peer_id for peer_id, (reason, _) in rejections if reason is Rejection.WRONG_STATE_MACHINE)
+
+    def explain_mismatch(self, peer_ids: Sequence[str]) -> str:
+        """Explain why this peer cannot share a cluster with these `mismatched_peers`, and name the remedy."""
+        own, others = self.peer_id, ", ".join(peer_ids)
+        with_objects, without = (own, others) if self.is_exclusive else (others, own)
+        return f"replicated objects are served by {with_objects}, but not by {without}. {STATE_MACHINE_REMEDY}"
 
     def rejections(self, now: float) -> dict[str, tuple[Rejection, str]]:
         """Return the unexpired rejections and their senders, by the id of the intended receiver."""

@@ -42,6 +42,8 @@ class AdmissionRecord:
     cluster_id: str = ""
     #: The ids of all peers that were ever removed, sorted. Only an operator can add them again.
     removed: list[str] = field(default_factory=list)
+    #: Whether the log belongs to an exclusive state machine. It cannot change once the log has an entry.
+    is_exclusive: bool = False
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -70,7 +72,7 @@ class AdmissionRecord:
                 "cluster_id": str(cluster_id),
                 "removed": list(removed),
             } if _CLUSTER_ID.fullmatch(cluster_id) and {*map(type, [*founders.values(), *removed])} <= {str}:
-                return cls(incarnation, is_admitted, founders, cluster_id, removed)
+                return cls(incarnation, is_admitted, founders, cluster_id, removed, value.get("is_exclusive") is True)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 

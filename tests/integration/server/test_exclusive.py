@@ -1,0 +1,176 @@
+"""Exclusive state machines on real peers: caller identities, threads, and the data directory."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.command import WAIT_TIMEOUT_S
+from support.exclusive import Appender
+from support.local_cluster import RawClient, cluster_settings, wait_for
+from zmqraft.api import LogBase, SnapshotBase, StateMachineBase
+from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient
+from zmqraft.constants import DENIED, OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
+from zmqraft.errors import ConfigurationError, NotSupportedError
+from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.keys import Keys
+from zmqraft.server import build_peer
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.offline import compact_offline, recover_offline, skip_entries
+from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.runtime.skipped_entries import SkippedEntries
+
+
+@contextlib.contextmanager
+def running(settings: Settings, machine: Appender) -> Iterator[ZmqRaft]:
+    with build_peer(settings, state_machine=lambda _: machine) as peer:
+        wait_for(lambda: peer.last_applied and peer.last_applied == peer.engine.log.last_index, "the first commit")
+        yield peer
+
+
+def call(settings: Settings, data: bytes) -> None:
+    with RawClient(settings.url) as client:
+        client.send(b"id", OBJECT_CALL, settings.secret, data)
+        assert client.receive() == [b"id", b"applied"]
+
+
+def test_identifies_callers_by_their_keys(tmp_path: Path) -> None:
+    for role in ("reader", "writer"):
+        create_key(tmp_path / role, role)
+    (settings,) = cluster_settings(tmp_path / "data", 1, keys=tmp_path)
+    keys = {name: Keys(tmp_path / name) for name in ("reader", "writer", "1")}
+    with running(settings, Appender()), contextlib.ExitStack() as stack:
+        clients = {name: stack.enter_context(RawClient(settings.url, keys=key)) for name, key in keys.items()}
+        # Denied and unauthenticated messages in the same batch must not shift the identities.
+        for _ in range(20):
+            for client in clients.values():
+                client.send(b"wrong", OBJECT_QUERY, b"wrong secret", b"")
+                client.send(b"announce", OBJECT_ANNOUNCE, settings.secret, b"")
+                client.send(b"query", OBJECT_QUERY, settings.secret, b"")
+        for name, client in clients.items():
+            caller = (keys[name].public.encode(), name.encode(), b"PEER" if name == "1" else name.upper().encode())
+            replies = {tuple(client.receive()) for _ in range(40)}
+            replies.remove((b"query", *caller))
+            assert [reply[:2] for reply in replies] == [(b"announce", caller[0] if name == "1" else DENIED)]
+        for name, expected in (("reader", DENIED), ("writer", b"applied")):
+            clients[name].send(b"call", OBJECT_CALL, settings.secret, b"data")
+            assert clients[name].receive()[1] == expected
+
+
+def test_client_fails_on_raw_updates_but_reads_the_log(tmp_path: Path) -> None:
+    (settings,) = cluster_settings(tmp_path, 1)
+    machine = Appender()
+    with (
+        running(settings, machine) as peer,
+        ZmqRaftClient(peer.url, secret=peer.secret, timeout=WAIT_TIMEOUT_S) as client,
+    ):
+        call(settings, b"data")
+        with pytest.raises(NotSupportedError, match="Call a command instead"):
+            client.request_update(None, b"raw")
+        for future in [peer.update(b"raw") for _ in range(100)]:
+            assert isinstance(future.exception(WAIT_TIMEOUT_S), NotSupportedError)
+        assert [entry.data for entry in client.request_entries(1)] == machine.data == [b"data"]
+
+
+class ThreadRecorder(Appender):
+    """Records whether each payload was applied in the peer's thread. The applier thread waits for `gate`."""
+
+    inline_size_max = 100
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.was_inline: dict[bytes, bool] = {}
+        self.gate, self.is_waiting = threading.Event(), threading.Event()
+
+    def _wait(self) -> None:
+        self.is_waiting.set()
+        assert self.gate.wait(WAIT_TIMEOUT_S)
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        if not self.peer.in_peer_thread():
+            self._wait()
+        self.was_inline |= {entry.data: self.peer.in_peer_thread() for entry in entries if entry.is_state}
+        super().apply_entries(entries, term)
+
+    def snapshot(self) -> bytes:
+        self._wait()
+        return super().snapshot()
+
+
+@pytest.mark.parametrize("work", ["large batch", "snapshot"])
+def test_applies_small_batches_inline_only_while_the_applier_is_idle(tmp_path: Path, work: str) -> None:
+    (settings,) = cluster_settings(tmp_path, 1)
+    machine = ThreadRecorder()
+    with running(settings, machine) as peer:
+        call(settings, b"before")
+        large = {bytes(200): False} if work == "large batch" else {}
+        if large:
+            peer.call_soon(lambda: machine.append(*large))
+        else:
+            peer.compact()
+        assert machine.is_waiting.wait(WAIT_TIMEOUT_S)
+        last = peer.commit_index + 1
+        peer.call_soon(lambda: machine.append(b"during"))
+        wait_for(lambda: peer.engine.submitted_index == last, "the submission")
+        machine.gate.set()
+        wait_for(lambda: peer.engine.last_applied == last, "the applier")
+        call(settings, b"after")
+    assert [*machine.was_inline.items()] == [(b"before", True), *large.items(), (b"during", False), (b"after", True)]
+
+
+# --- the data directory ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def stopped(tmp_path: Path) -> Settings:
+    """A stopped peer with the payload b"a" in its snapshot, and b"b" in entry 3."""
+    (settings,) = cluster_settings(tmp_path, 1)
+    with running(settings, Appender()) as peer:
+        call(settings, b"a")
+        peer.compact().result(WAIT_TIMEOUT_S)
+        call(settings, b"b")
+    return settings
+
+
+class Ordinary(StateMachineBase):
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        raise AssertionError("received entries")
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        raise AssertionError("received the snapshot")
+
+
+def test_ordinary_state_machine_never_sees_the_data(stopped: Settings) -> None:
+    recover_offline(stopped, [(stopped.id, stopped.url), ("2", "tcp://127.0.0.1:1")], lambda plan: True)
+    with pytest.raises(ConfigurationError, match=r"holds replicated objects.*--object"):
+        build_peer(stopped, state_machine=lambda _: Ordinary())
+    with pytest.raises(ConfigurationError, match="holds replicated objects"):
+        compact_offline(stopped, Ordinary, index=3)
+
+
+def test_check_log_precedes_restore(stopped: Settings) -> None:
+    class Refusing(Appender):
+        def check_log(self, log: LogBase) -> None:
+            raise ConfigurationError(f"refused {log.last_index} entries")
+
+    machine = Refusing()
+    with pytest.raises(ConfigurationError, match="refused 3 entries"):
+        build_peer(stopped, state_machine=lambda _: machine)
+    assert machine.data == []
+
+
+def test_never_skips_entries(stopped: Settings) -> None:
+    with pytest.raises(ConfigurationError, match="cannot be skipped without losing"):
+        skip_entries(stopped.data, [3])
+    skipped = SkippedEntries.load(stopped.data.directory)
+    skipped.terms[3] = 1
+    skipped.store()
+    machine = Appender()
+    with running(stopped, machine) as peer:
+        assert peer.engine.raft.log.term_at(3) == 1
+    assert machine.data == [b"a", b"b"]
