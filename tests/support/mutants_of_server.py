@@ -213,7 +213,7 @@ SERVER = (
         both(
             changed(
                 ClientRequests,
-                "_request_read_index",
+                "_add_read",
                 "raft.commit_index if raft.has_committed_in_term else None",
                 "raft.commit_index",
             ),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.exclusive import Appender
 from support.local_cluster import RawClient, cluster_settings, wait_for
 from zmqraft.api import LogBase, SnapshotBase, StateMachineBase
@@ -75,6 +75,14 @@ def test_client_fails_on_raw_updates_but_reads_the_log(tmp_path: Path) -> None:
         for future in [peer.update(b"raw") for _ in range(100)]:
             assert isinstance(future.exception(WAIT_TIMEOUT_S), NotSupportedError)
         assert [entry.data for entry in client.request_entries(1)] == machine.data == [b"data"]
+
+
+def test_doctor_names_the_peer_without_objects(tmp_path: Path) -> None:
+    first, second = cluster_settings(tmp_path, 2)
+    with build_peer(first, state_machine=lambda _: Appender()) as peer, build_peer(second):
+        wait_for(lambda: peer.status().result()["rejections"], "the rejection")
+        output = run_command("doctor", "--secret", first.secret.decode(), "--url", first.url).stdout.decode()
+    assert "1 cannot share a cluster with 2" in output
 
 
 class ThreadRecorder(Appender):

@@ -106,6 +106,19 @@ def test_limits_uncommitted_entries_without_splitting_an_append() -> None:
     assert machine(leader).data == [b"a", b"b", b"c", b"e"]
 
 
+def test_refuses_to_append_while_the_disk_is_nearly_full() -> None:
+    cluster, (leader,) = exclusive(1)
+    assert leader.running.append_refusal is None
+    leader.log.shortage = lambda: "1 KiB is free"  # type: ignore[method-assign]
+    cluster.run_until(lambda: "1 KiB is free" in (leader.running.append_refusal or ""))
+    assert in_peer(leader, lambda: machine(leader).append(b"a")) is None
+    leader.log.shortage = lambda: None  # type: ignore[method-assign]
+    cluster.run_until(lambda: leader.running.append_refusal is None)
+    assert in_peer(leader, lambda: machine(leader).append(b"b")) is not None
+    cluster.run(0.1)
+    assert machine(leader).data == [b"b"]
+
+
 def test_transfer_commits_accepted_entries_and_refuses_later_ones() -> None:
     cluster, (leader, target, _) = exclusive()
 

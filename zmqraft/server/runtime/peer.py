@@ -754,13 +754,14 @@ class _PeerThread:
     def _on_applied_in_thread(self, index: int) -> None:
         """Report progress from the applier thread, or from a batch that was applied inline.
 
-        Once everything is applied, a full iteration may be unnecessary; see `Engine.has_client_work`.
+        Once everything is applied, a full iteration may be unnecessary; see `Engine.has_client_work`. An exclusive
+        state machine always gets one, for its tick.
         """
         if self._peer.in_peer_thread():
             self._on_applied(index)
         else:
             self._calls.append(lambda: self._on_applied(index))
-            self.wake(index < self.engine.raft.commit_index)
+            self.wake(index < self.engine.raft.commit_index or self._exclusive is not None)
 
     def _publish(self, publisher: BroadcastStateMachine, index: int) -> None:
         """Publish the entries up to ``index`` if this peer is the leader."""
