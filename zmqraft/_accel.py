@@ -22,7 +22,17 @@ from typing import Final
 
 _PACKAGE: Final = "zmqraft._speedups"
 #: Keep in sync with setup.py.
-_MODULES: Final = ("frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path", "tree")
+_MODULES: Final = (
+    "frames",
+    "log_index",
+    "request_index",
+    "checksums",
+    "zmq_io",
+    "commit_loop",
+    "fast_path",
+    "tree",
+    "packing",
+)
 
 
 def _env_flag(name: str) -> bool:

@@ -18,6 +18,7 @@ _PACKAGES: Final = {
     **dict.fromkeys(("request_index", "checksums"), "zmqraft.storage"),
     "commit_loop": "zmqraft.server.engine.clients",
     "fast_path": "zmqraft.server.engine",
+    "packing": "zmqraft.replicated.store.codec",
     "tree": "zmqraft.replicated.store",
 }
 #: The names that a dispatcher takes from the fallback in both builds.

@@ -9,7 +9,7 @@ finds the application's classes, and `registry` holds them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -19,7 +19,7 @@ from zmqraft.replicated.store.codec.discovery import find_classes
 from zmqraft.replicated.store.codec.display import render
 from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
 from zmqraft.replicated.store.codec.kinds import RefusedError
-from zmqraft.replicated.store.codec.layout import MODEL_STATE, OBJECT, SEPARATOR, Cursor, Node
+from zmqraft.replicated.store.codec.layout import MODEL_STATE, Cursor
 from zmqraft.replicated.store.codec.packing import pack, unpack
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape
@@ -73,14 +73,14 @@ class Codec:
     def decode(self, data: bytes) -> Any:
         """Return a private, mutable copy of a value, without any unknown fields. Raises `DecodeError`."""
         try:
-            return unpack(data, self._registry, self._adapt, False)
+            return unpack(data, self._registry, self._adapt, False, None)
         except Exception as error:
             raise _decode_error(error) from error
 
     def decode_frozen(self, data: bytes) -> Any:
         """Return a value that raises TypeError when it is modified. Its copies are mutable. Raises `DecodeError`."""
         try:
-            return unpack(data, self._registry, self._adapt, True)
+            return unpack(data, self._registry, self._adapt, True, None)
         except Exception as error:
             raise _decode_error(error) from error
 
@@ -118,7 +118,7 @@ class Codec:
                 continue
             if default is not None:
                 # The round trip makes a private copy, which is read-only if need be.
-                fields[name] = unpack(self.encode(default.make(fields)), self._registry, self._adapt, is_frozen)
+                fields[name] = unpack(self.encode(default.make(fields)), self._registry, self._adapt, is_frozen, None)
             elif not is_upgrade:
                 raise ValueError(
                     f"a stored {shape.name} has no field {name}; give it a default, or set it in upgrade()"
@@ -137,7 +137,17 @@ class Scope:
     In an upgrade, missing required fields are left unset, defaults are written, and unknown fields are dropped.
     """
 
-    __slots__ = ("_changes", "_codec", "_has_adapted", "_has_volatile", "_is_upgrade", "_registry", "_seen", "_unknown")
+    __slots__ = (
+        "_changes",
+        "_codec",
+        "_has_adapted",
+        "_has_volatile",
+        "_is_upgrade",
+        "_reads",
+        "_registry",
+        "_seen",
+        "_unknown",
+    )
 
     def __init__(self, codec: Codec, is_upgrade: bool) -> None:
         self._codec = codec
@@ -146,14 +156,18 @@ class Scope:
         #: The mutable values that were encoded, by id.
         self._seen: dict[int, Any] = {}
         self._unknown: dict[int, UnknownFields] = {}
-        #: The old and new record of each change.
-        self._changes: list[tuple[bytes | None, bytes]] = []
+        #: The data that was decoded, with the instances in it.
+        self._reads: list[tuple[bytes, list[Any]]] = []
+        #: The old record and the new value of each change.
+        self._changes: list[tuple[bytes | None, object]] = []
         self._has_adapted = self._has_volatile = False
 
     def decode(self, data: bytes) -> Any:
         """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        instances: list[Any] = []
+        self._reads.append((data, instances))
         try:
-            return unpack(data, self._registry, self._adapt, False)
+            return unpack(data, self._registry, self._adapt, False, instances)
         except Exception as error:
             raise _decode_error(error) from error
 
@@ -172,7 +186,7 @@ class Scope:
             raise self._registry.explain(error, value) from None
         if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
             return old
-        self._changes.append((old, new))
+        self._changes.append((old, value))
         return new
 
     def finish(self) -> None:
@@ -185,26 +199,24 @@ class Scope:
         """
         if not self._unknown or self._is_upgrade:
             return
-        lost = {(each.shape.name, name) for each in self._unknown.values() if not each.is_kept for name in each.fields}
+        lost: dict[type, set[str]] = {}
+        for unknown in self._unknown.values():
+            if not unknown.is_kept:
+                lost.setdefault(unknown.shape.cls, set()).update(unknown.fields)
         if not lost:
             return
-        added: dict[str, int] = {}
-        for old, new in self._changes:
-            for data, step in ((old, -1), (new, 1)):
-                for header in _headers(Cursor(data).parse()) if data else ():
-                    added[header] = added.get(header, 0) + step
-        # For each class, the net number of new instances, and how many of them have each field.
-        counts: dict[tuple[str, str | None], int] = {}
-        for header, count in added.items():
-            cls, *names = header.split(SEPARATOR)
-            for key in (None, *names):
-                counts[cls, key] = counts.get((cls, key), 0) + count
-        for cls, name in sorted(lost):
-            if counts.get((cls, None), 0) > counts.get((cls, name), 0):
-                raise ValueError(
-                    f"this would drop the stored field {shown(name)} of a {cls}, which this version of the code does "
-                    "not have; modify the instance in place, update the code, or remove the field in upgrade()"
-                )
+        # An instance that comes from none of the changed records, such as an argument, may be the replacement.
+        records = {old for old, _ in self._changes}
+        stored = {id(each) for data, instances in self._reads if bytes(data) in records for each in instances}
+        for _, value in self._registry.walk([value for _, value in self._changes]):
+            if value.__class__ in lost and id(value) not in stored:
+                kept = self._unknown[id(value)].fields if id(value) in self._unknown else ()
+                if names := lost[value.__class__].difference(kept):
+                    raise ValueError(
+                        f"this would drop the stored field {shown(min(names))} of a {type(value).__name__}, which this "
+                        "version of the code does not have; modify the instance in place instead of replacing it, "
+                        "update the code, or remove the field in upgrade()"
+                    )
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
         stored = dict(zip(names, parts, strict=True))
@@ -266,14 +278,6 @@ def inspect(data: bytes) -> Any:
     except ValueError as error:
         raise _decode_error(error) from error
     return render(node)
-
-
-def _headers(node: Any) -> Iterator[str]:
-    if type(node) is Node:
-        if node.tag == OBJECT:
-            yield node.children[0]
-        for child in node.children:
-            yield from _headers(child)
 
 
 def _decode_error(error: Exception) -> DecodeError:

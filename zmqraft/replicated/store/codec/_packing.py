@@ -13,13 +13,16 @@ from zmqraft.replicated.store.codec.shapes import Shape
 
 Adapt = Callable[[Shape, list[str], list[Any], bool], Any]
 
-_TAGS: Final = {
+_TAGS: Final[dict[type, int]] = {
     list: layout.LIST,
     tuple: layout.TUPLE,
     set: layout.SET,
     frozenset: layout.FROZENSET,
     dict: layout.DICT,
 }
+#: Up to this many keys with distinct hashes are quick to insert, whatever the hashes are.
+_SMALL_TABLE: Final = 1024
+_PROBES_PER_KEY_MAX: Final = 100
 
 
 def pack(
@@ -31,9 +34,12 @@ def pack(
     return bytes(writer.output)
 
 
-def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool) -> Any:
-    """Decode a value. ``adapt`` builds the instances that were stored with other fields than their class has."""
-    reader = _Reader(data, registry, adapt, is_frozen)
+def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, instances: list[Any] | None) -> Any:
+    """Decode a value, and add the instances in it to ``instances``.
+
+    ``adapt`` builds those that were stored with other fields than their class has.
+    """
+    reader = _Reader(data, registry, adapt, is_frozen, instances)
     value = reader.read(DEPTH_MAX)
     reader.finish()
     return value
@@ -111,12 +117,14 @@ class _Writer:
                 position = len(self.output)
                 self.write(item, depth)
                 encodings.append(self.output[position:])
-            self.output[start:] = b"".join(sorted(encodings))
+            order = sorted(range(len(items)), key=encodings.__getitem__)
+            self.output[start:] = b"".join(encodings[index] for index in order)
+            _check_keys(self._registry, [items[index] for index in order], value, is_set=True)
         else:
             for item in items:
                 self.write(item, depth)
-        if tag not in (layout.LIST, layout.TUPLE) and _may_collide(value):
-            self._registry.check_keys(value)
+            if tag == layout.DICT:
+                _check_keys(self._registry, value, value, is_set=False)
 
     def _object(self, value: Any, depth: int) -> None:
         kind = self._registry.by_class[type(value)]
@@ -131,11 +139,14 @@ class _Writer:
 
 
 class _Reader(Cursor):
-    def __init__(self, data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool) -> None:
+    def __init__(
+        self, data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, instances: list[Any] | None
+    ) -> None:
         super().__init__(data)
         self._registry = registry
         self._adapt = adapt
         self._is_frozen = is_frozen
+        self._instances = instances
 
     def read(self, depth: int) -> Any:
         tag, count = self.head()
@@ -143,14 +154,16 @@ class _Reader(Cursor):
             return self.scalar(tag, count)
         check_container(tag, count, depth)
         if tag == layout.OBJECT:
-            return self._object(count - 1, depth - 1)
+            instance = self._object(count - 1, depth - 1)
+            if self._instances is not None:
+                self._instances.append(instance)
+            return instance
         value: Any = [self.read(depth - 1) for _ in range(count)]
         if tag == layout.TUPLE:
             return tuple(value)
         if tag != layout.LIST:
             keys = value[::2] if tag == layout.DICT else value
-            if _may_collide(keys):
-                self._registry.check_keys(keys)
+            _check_keys(self._registry, keys, keys, is_set=tag != layout.DICT)
             if tag == layout.FROZENSET:
                 return frozenset(keys)
             value = set(keys) if tag == layout.SET else dict(zip(keys, value[1::2], strict=True))
@@ -174,6 +187,44 @@ class _Reader(Cursor):
         return self.data[start : self.position]
 
 
-def _may_collide(keys: Collection[Any]) -> bool:
-    """Return whether many of these keys could have one hash. Strings are salted, and few 64-bit integers share one."""
-    return len(keys) > 1 and not all(type(key) is str or (type(key) is int and -(2**63) <= key < 2**63) for key in keys)
+def _check_keys(registry: Registry, keys: Collection[Any], container: Any, *, is_set: bool) -> None:
+    """Refuse keys that would take quadratic time to insert in this order."""
+    # The hashes of strings are salted, and only a few 64-bit integers can have the same one.
+    if len(keys) < 2 or all(type(key) is str for key in keys):
+        return
+    if len(keys) > _SMALL_TABLE:
+        if _is_clustered([hash(key) % 2**64 for key in keys], is_set=is_set):
+            raise registry.colliding(container)
+    elif all(type(key) is str or (type(key) is int and -(2**63) <= key < 2**63) for key in keys):
+        return
+    registry.check_keys(container)
+
+
+def _is_clustered(hashes: list[int], *, is_set: bool) -> bool:
+    """Replay CPython's open addressing for each size that the table goes through, and give up if it probes too often.
+
+    Distinct hashes are not enough: 40,000 small integers that share a probe sequence take seconds to insert.
+    """
+    budget, size, count = _PROBES_PER_KEY_MAX * len(hashes), 8, 0
+    table: list[int | None] = []
+    while True:
+        mask = size - 1
+        capacity = (3 * mask + 4) // 5 if is_set else 2 * size // 3
+        moved = [code for code in table if code is not None] if is_set else hashes[:count]
+        table = [None] * size
+        for code in chain(moved, hashes[count:capacity]):
+            slot, perturb = code & mask, code
+            while table[slot] is not None:
+                if is_set and slot + 9 <= mask and None in table[slot : slot + 10]:
+                    slot = table.index(None, slot)
+                    break
+                if (budget := budget - 1) < 0:
+                    return True
+                perturb >>= 5
+                slot = (5 * slot + 1 + perturb) & mask
+            table[slot] = code
+        count = capacity
+        # A dict grows one step early when it gets its first key that is not a string.
+        if capacity > len(hashes) if is_set else size >= 3 * len(hashes):
+            return False
+        size = 1 << (count * (2 if count > 50_000 else 4)).bit_length() if is_set else 2 * size

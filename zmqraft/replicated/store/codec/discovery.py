@@ -25,7 +25,7 @@ def find_classes(owners: Iterable[type], types: Iterable[type]) -> dict[str, lis
     Raises:
         TypeError: One of ``types`` is not such a class.
     """
-    explicit = list(dict.fromkeys(types))
+    explicit: list[Any] = list(dict.fromkeys(types))
     for cls in explicit:
         if not (isinstance(cls, type) and _is_storable(cls)):
             raise TypeError(
@@ -92,13 +92,13 @@ class _Search:
                 if isinstance(member, type):
                     self.visit(member, namespace)
                     continue
-                function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+                function = inspect.unwrap(getattr(member, "fget", member))
                 if inspect.isfunction(function):
                     own = namespace if function.__module__ == cls.__module__ else function.__globals__
                     self._visit_all(_annotations(function), own)
 
     def visit(self, hint: Any, namespace: dict[str, Any]) -> None:
-        key = (hint, id(namespace)) if type(hint) is str else id(hint)
+        key = id(hint) if isinstance(hint, type) else (hint if type(hint) is str else id(hint), id(namespace))
         if key in self._visited:
             return
         self._visited[key] = hint, namespace

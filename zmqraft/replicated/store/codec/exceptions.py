@@ -81,6 +81,8 @@ def join_error(parts: Any, classes: dict[str, type[Any]], decode: Callable[[byte
         # This skips any `__init__` of the application, whose parameters may differ from `args`.
         base: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
         error = base.__new__(cls, *values)
+        if type(error) is not cls:  # OSError picks a subclass by errno
+            raise TypeError(name)
         base.__init__(error, *values)
         for key, data in attributes.items():
             with suppress(Exception):

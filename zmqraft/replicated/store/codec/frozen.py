@@ -33,7 +33,7 @@ class ReadOnly:
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Any:
         return copy.deepcopy(copy.copy(self), memo)
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: Any = None) -> Any:
         return copy.copy, (copy.copy(self),)
 
 

@@ -67,7 +67,7 @@ class _Standard(Kind):
     def __init__(
         self, cls: type, types: tuple[Any, ...], split: Callable[[Any], Sequence[Any]], join: Callable[..., Any]
     ) -> None:
-        super().__init__(cls, STANDARD_PREFIX + cls.__name__, is_mutable=cls.__hash__ is None)  # type: ignore[comparison-overlap]
+        super().__init__(cls, STANDARD_PREFIX + cls.__name__, is_mutable=cls.__hash__ is None)
         self._types = types
         self._split = split
         self._join = join
@@ -93,7 +93,7 @@ class EnumKind(Kind):
         self.members: dict[str, Any] = dict(cls.__members__)
 
     def split(self, value: Any) -> Sequence[Any]:
-        if self.members.get(value._name_) is value:
+        if value._name_ in self.members and self.members[value._name_] is value:
             return (value._name_,)
         if not isinstance(value, Flag):
             raise RefusedError(ValueError, value, f"{shown(value)} is not a declared member of {self.name}")
@@ -138,14 +138,13 @@ def _split_zone(value: datetime | time) -> tuple[int | None, str | None]:
     if type(zone) is zoneinfo.ZoneInfo and zone.key in _zone_keys():
         return None, zone.key
     if type(zone) is timezone:
-        offset, name = (*zone.__getinitargs__(), None)[:2]  # type: ignore[attr-defined]
-        return offset // timedelta.resolution, name
+        offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
+        return offset // timedelta.resolution, name[0] if name else None
     # Pydantic parses offsets into a class of its own. They come back as an equal `timezone`.
     if type(zone).__module__.partition(".")[0] == "pydantic_core":
         return zone.utcoffset(None) // timedelta.resolution, None
-    raise RefusedError(
-        TypeError, value, f"the time zone {shown(zone)} cannot be stored; use datetime.timezone or ZoneInfo(key)"
-    )
+    remedy = "use datetime.timezone, or a ZoneInfo from zoneinfo.available_timezones()"
+    raise RefusedError(TypeError, value, f"the time zone {shown(zone)} cannot be stored; {remedy}")
 
 
 def _join_zone(offset: int | None, name: str | None) -> Any:

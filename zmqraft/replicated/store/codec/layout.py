@@ -54,9 +54,9 @@ class Cursor:
     """Reads the format without any class. All methods raise ValueError for malformed data."""
 
     def __init__(self, data: bytes) -> None:
+        self.data = data if type(data) is bytes else bytes(memoryview(data))
         if len(data) > SIZE_MAX:
             raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
-        self.data = data
         self.position = 0
 
     def take(self, size: int) -> bytes:

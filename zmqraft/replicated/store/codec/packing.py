@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
-from zmqraft.replicated.store.codec._packing import pack, unpack
+from typing import TYPE_CHECKING
+
+from zmqraft._accel import EXTENSIONS
+
+if TYPE_CHECKING or not EXTENSIONS:
+    from zmqraft.replicated.store.codec._packing import pack, unpack
+else:
+    from zmqraft._speedups.packing import pack, unpack
 
 __all__ = ["pack", "unpack"]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
 from enum import Enum
-from itertools import islice
+from itertools import groupby, islice
+from operator import eq
 from typing import Any, Final
 
 from zmqraft.errors import shown
@@ -111,32 +112,36 @@ class Registry:
         )
         return RefusedError(ValueError, value, reason)
 
+    def colliding(self, keys: Collection[Any]) -> RefusedError:
+        return RefusedError(ValueError, keys, "the hashes of too many keys collide; use strings as keys")
+
     def check_keys(self, keys: Collection[Any]) -> None:
-        """Raise `RefusedError` if keys are equal, or if their hash collisions make a dict or set slow to build."""
-        hashes = list(map(hash, keys))
-        if len(set(hashes)) == len(hashes):
+        """Raise `RefusedError` if keys are equal, or if equal hashes make a dict or set slow to build."""
+        if not _have_equal_hashes(keys):
             return
-        counts = Counter(hashes)
-        colliding = [key for key, code in zip(keys, hashes, strict=True) if counts[code] > 1]
-        inside = [value for _, value in self._walk(colliding)]
-        # Colliding keys get compared. That takes quadratic time for sets with collisions of their own, and between
-        # a Decimal and a huge integer.
-        if (
-            max(counts.values()) > COLLISIONS_MAX
-            or any(type(each) is frozenset and len(set(map(hash, each))) < len(each) for each in inside)
-            or (Decimal in map(type, inside) and any(type(each) is int and each.bit_length() > 1024 for each in inside))
-        ):
-            raise RefusedError(ValueError, keys, "too many keys have the same hash; use strings as keys")
-        if len(set(colliding)) < len(colliding):
-            raise RefusedError(ValueError, keys, "two keys of a dict or set are equal")
+        for _, (*group,) in groupby(sorted(keys, key=hash), key=hash):
+            if len(group) == 1:
+                continue
+            if len(group) > COLLISIONS_MAX:
+                raise self.colliding(keys)
+            # These keys get compared. That takes quadratic time for sets with collisions of their own, and between
+            # a Decimal and a huge integer.
+            inside = [value for _, value in self.walk(group)]
+            has_huge_integer = any(type(each) is int and each.bit_length() > 1024 for each in inside)
+            if (has_huge_integer and Decimal in map(type, inside)) or any(
+                type(each) is frozenset and _have_equal_hashes(each) for each in inside
+            ):
+                raise self.colliding(keys)
+            if len(set(group)) < len(group):
+                raise RefusedError(ValueError, keys, "two keys of a dict or set are equal")
 
     def explain(self, error: RefusedError, root: Any) -> Exception:
         """Return the exception for the user, with the path of the refused value in ``root``."""
-        places = (_format_path(path) for path, value in self._walk(root) if value is error.value)
+        places = (_format_path(path) for path, value in self.walk(root) if value is error.value)
         where = " and ".join(filter(None, islice(places, 2 if error.error_class is ValueError else 1)))
         return error.error_class(f"{where}: {error}" if where else str(error))
 
-    def _walk(self, root: Any) -> Iterator[tuple[Any, Any]]:
+    def walk(self, root: Any) -> Iterator[tuple[Any, Any]]:
         """Yield everything in a value with its path, a linked list of (parent, format, key). Tolerates cycles."""
         stack: list[tuple[Any, Any]] = [(None, root)]
         entered = {}
@@ -167,6 +172,11 @@ class Registry:
     def _name_clash(name: str, classes: list[type]) -> str:
         places = " and ".join(dict.fromkeys(f"{cls.__module__}.{cls.__qualname__}" for cls in classes))
         return f"several classes are named {name} ({places}); rename one, or choose with Peer(..., types=[{name}])"
+
+
+def _have_equal_hashes(keys: Collection[Any]) -> bool:
+    hashes = sorted(map(hash, keys))  # a set of them would be open to the same attack
+    return any(map(eq, hashes, hashes[1:]))
 
 
 def _format_path(path: Any) -> str:

@@ -91,6 +91,11 @@ class Shape(Kind):
         """The fields whose default may differ between calls."""
         return frozenset(name for name, each in self.defaults.items() if each and not _is_constant(each.factory))
 
+    @cached_property
+    def frozen_class(self) -> type:
+        """The class of read-only instances."""
+        return read_only_class(self.cls, self._thaw) if self.is_mutable else self.cls
+
     def split(self, value: Any) -> Sequence[Any]:
         for name in (*getattr(value, "__dict__", ()), *self._other_slots):
             if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
@@ -106,7 +111,7 @@ class Shape(Kind):
         return self._build(self.cls, parts)
 
     def join_frozen(self, parts: list[Any]) -> Any:
-        return self._build(self._read_only_class if self.is_mutable else self.cls, parts)
+        return self._build(self.frozen_class, parts)
 
     def _get(self, value: Any, name: str) -> Any:
         return getattr(value, name, UNSET)
@@ -130,10 +135,6 @@ class Shape(Kind):
 
     def _thaw(self, value: Any) -> Any:
         return self.join(list(self.split(value)))
-
-    @cached_property
-    def _read_only_class(self) -> type:
-        return read_only_class(self.cls, self._thaw)
 
 
 class _TupleShape(Shape):

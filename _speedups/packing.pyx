@@ -1,0 +1,505 @@
+# cython: language_level=3, binding=True, auto_pickle=False
+"""The loops that write and read values. zmqraft/replicated/store/codec/layout.py describes the format.
+
+Built-in types and plain dataclasses are handled here. Everything else goes to the registry, as in the fallback.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AsString, PyBytes_FromStringAndSize
+from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromVoidPtr
+from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Realloc
+from cpython.object cimport PyObject_GenericSetAttr
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
+from libc.stdint cimport int64_t, uint64_t
+from libc.string cimport memcpy
+
+# Keep in sync with layout.py and _packing.py.
+cdef enum:
+    SHORT_STR = 0x80
+    NONE = 0xA0
+    FALSE_ = 0xA1
+    TRUE_ = 0xA2
+    FLOAT = 0xA3
+    INT = 0xA4
+    STR = 0xA5
+    BYTES = 0xA6
+    LIST = 0xA7
+    TUPLE = 0xA8
+    SET = 0xA9
+    FROZENSET = 0xAA
+    DICT = 0xAB
+    OBJECT = 0xAC
+    DEPTH_MAX = 64
+    SIZE_MAX_BYTES = 64 * 1024 * 1024
+    SMALL_TABLE = 1024
+    PROBES_PER_KEY_MAX = 100
+
+cdef object new_object = object.__new__
+cdef object missing = object()
+
+
+def pack(value, registry, seen, unknown):
+    """Encode a value. Mutable values are added to ``seen``, and instances in ``unknown`` keep those fields."""
+    cdef _Writer writer = _Writer.__new__(_Writer)
+    writer.registry = registry
+    writer.seen = seen
+    writer.unknown = unknown
+    writer.write(value, DEPTH_MAX)
+    return writer.since(0)
+
+
+def unpack(data, registry, adapt, is_frozen, instances):
+    """Decode a value, and add the instances in it to ``instances``.
+
+    ``adapt`` builds those that were stored with other fields than their class has.
+    """
+    cdef _Reader reader = _Reader.__new__(_Reader)
+    cdef bytes owner = data if type(data) is bytes else bytes(memoryview(data))
+    reader.data = <const unsigned char *> PyBytes_AsString(owner)
+    reader.size = len(owner)
+    if reader.size > SIZE_MAX_BYTES:
+        raise too_large()
+    reader.registry = registry
+    reader.adapt = adapt
+    reader.is_frozen = is_frozen
+    reader.instances = instances
+    value = reader.read(DEPTH_MAX)
+    if reader.position != reader.size:
+        raise ValueError("the value is followed by other data")
+    return value
+
+
+cdef too_large():
+    return ValueError(f"the value is larger than {<int> SIZE_MAX_BYTES} bytes")
+
+
+cdef int check_keys(registry, keys, container, bint is_set) except -1:
+    """Refuse keys that would take quadratic time to insert in this order."""
+    cdef int overflow = 0
+    cdef bint is_large = len(keys) > SMALL_TABLE
+    if len(keys) < 2:
+        return 0
+    for key in keys:
+        if type(key) is str:
+            continue
+        if is_large or type(key) is not int:
+            break
+        PyLong_AsLongLongAndOverflow(key, &overflow)
+        if overflow:
+            break
+    else:
+        return 0
+    if is_large and is_clustered([hash(key) for key in keys], is_set):
+        raise registry.colliding(container)
+    registry.check_keys(container)
+    return 0
+
+
+cdef bint is_clustered(list hashes, bint is_set) except -1:
+    """Replay CPython's open addressing, as in the fallback. Slots hold inverted hashes, because no hash is -1."""
+    cdef size_t total = len(hashes), size = 8, old_size = 0, count = 0, capacity, code, i
+    cdef Py_ssize_t budget = PROBES_PER_KEY_MAX * total
+    cdef size_t *table = NULL
+    cdef size_t *old = NULL
+    try:
+        while True:
+            capacity = (3 * (size - 1) + 4) // 5 if is_set else 2 * size // 3
+            PyMem_Free(old)
+            old, table = table, <size_t *> PyMem_Calloc(size, sizeof(size_t))
+            if table == NULL:
+                raise MemoryError
+            for i in range(old_size if is_set else 0):
+                if old[i] and not place(table, size - 1, ~old[i], is_set, &budget):
+                    return True
+            for i in range(count if is_set else 0, min(capacity, total)):
+                code = <Py_ssize_t> hashes[i]
+                if not place(table, size - 1, code, is_set, &budget):
+                    return True
+            if capacity > total if is_set else size >= 3 * total:
+                return False
+            count, old_size = capacity, size
+            size *= 2
+            while is_set and size <= count * (2 if count > 50000 else 4):
+                size *= 2
+    finally:
+        PyMem_Free(old)
+        PyMem_Free(table)
+
+
+cdef inline bint place(size_t *table, size_t mask, size_t code, bint is_set, Py_ssize_t *budget) noexcept:
+    cdef size_t slot = code & mask, perturb = code, i
+    while True:
+        for i in range(slot, slot + (10 if is_set and slot + 9 <= mask else 1)):
+            if not table[i]:
+                table[i] = ~code
+                return True
+        budget[0] -= 1
+        if budget[0] < 0:
+            return False
+        perturb >>= 5
+        slot = (5 * slot + 1 + perturb) & mask
+
+
+cdef list plain_parts(value, tuple names):
+    """Return the attributes of an instance, or None if it may have others than ``names``, or lacks one."""
+    cdef list parts = []
+    attributes = getattr(value, "__dict__", None)
+    if attributes is not None and len(attributes) != len(names):
+        return None
+    for name in names:
+        part = getattr(value, name, missing)
+        if part is missing or (attributes is not None and name not in attributes):
+            return None
+        parts.append(part)
+    return parts
+
+
+@cython.final
+@cython.internal
+@cython.no_gc
+cdef class _Writer:
+    cdef unsigned char *data
+    cdef Py_ssize_t size, capacity
+    cdef object registry
+    cdef dict by_class, seen, unknown
+
+    def __dealloc__(self):
+        PyMem_Free(self.data)
+
+    cdef inline unsigned char *extend(self, Py_ssize_t size) except NULL:
+        """Return the address of ``size`` new bytes at the end."""
+        if size > self.capacity - self.size or self.data == NULL:
+            self.grow(size)
+        self.size += size
+        return self.data + self.size - size
+
+    cdef int grow(self, Py_ssize_t size) except -1:
+        if size > SIZE_MAX_BYTES - self.size:
+            raise too_large()
+        cdef Py_ssize_t capacity = min(2 * (self.size + size) + 254, <Py_ssize_t> SIZE_MAX_BYTES)
+        cdef void *grown = PyMem_Realloc(self.data, capacity)
+        if grown == NULL:
+            raise MemoryError
+        self.data = <unsigned char *> grown
+        self.capacity = capacity
+        return 0
+
+    cdef inline bytes since(self, Py_ssize_t start):
+        return PyBytes_FromStringAndSize(<char *> self.data + start, self.size - start)
+
+    cdef inline int byte(self, unsigned char byte) except -1:
+        self.extend(1)[0] = byte
+        return 0
+
+    cdef inline int append(self, const char *data, Py_ssize_t size) except -1:
+        memcpy(self.extend(size), data, size)
+        return 0
+
+    cdef int head(self, int tag, Py_ssize_t number) except -1:
+        self.byte(tag)
+        while number >= 0x80:
+            self.byte(number & 0x7F | 0x80)
+            number >>= 7
+        return self.byte(number)
+
+    cdef int blob(self, int tag, const char *data, Py_ssize_t size) except -1:
+        if tag == STR and size < 32:
+            self.byte(SHORT_STR + size)
+        else:
+            self.head(tag, size)
+        return self.append(data, size)
+
+    cdef int little_endian(self, uint64_t bits, int size) except -1:
+        cdef unsigned char *target = self.extend(size)
+        cdef int i
+        for i in range(size):
+            target[i] = bits >> 8 * i & 0xFF
+        return 0
+
+    cdef int text(self, value) except -1:
+        cdef Py_ssize_t size = 0
+        cdef const char *data
+        cdef bytes encoded
+        try:
+            data = PyUnicode_AsUTF8AndSize(value, &size)
+        except UnicodeEncodeError:
+            encoded = value.encode("utf-8", "surrogatepass")
+            return self.blob(STR, encoded, len(encoded))
+        return self.blob(STR, data, size)
+
+    cdef int integer(self, value) except -1:
+        cdef int overflow = 0, size = 1
+        cdef int64_t number = PyLong_AsLongLongAndOverflow(value, &overflow)
+        cdef uint64_t magnitude = ~number if number < 0 else number
+        cdef bytes encoded
+        if overflow:
+            encoded = value.to_bytes((~value if overflow < 0 else value).bit_length() // 8 + 1, "little", signed=True)
+            return self.blob(INT, encoded, len(encoded))
+        if 0 <= number < 128:
+            return self.byte(number)
+        while magnitude >> (8 * size - 1):
+            size += 1
+        self.head(INT, size)
+        return self.little_endian(number, size)
+
+    cdef int write(self, value, int depth) except -1:
+        cdef double real
+        cdef uint64_t bits = 0
+        if type(value) is str:
+            return self.text(value)
+        if type(value) is int:
+            return self.integer(value)
+        if value is None:
+            return self.byte(NONE)
+        if value is True or value is False:
+            return self.byte(TRUE_ if value is True else FALSE_)
+        if type(value) is float:
+            real = value
+            memcpy(&bits, &real, 8)
+            self.byte(FLOAT)
+            return self.little_endian(bits, 8)
+        if type(value) is bytes:
+            return self.blob(BYTES, <bytes> value, len(<bytes> value))
+        if depth <= 0:
+            raise self.registry.too_deep(value)
+        if type(value) is dict:
+            return self.mapping(<dict> value, depth - 1)
+        if type(value) is list:
+            self.claim(value)
+            # The copy keeps the count right if another thread changes the list.
+            return self.sequence(LIST, tuple(<list> value), depth - 1)
+        if type(value) is tuple:
+            return self.sequence(TUPLE, <tuple> value, depth - 1)
+        if type(value) is set:
+            self.claim(value)
+            return self.sorted_items(SET, value, depth - 1)
+        if type(value) is frozenset:
+            return self.sorted_items(FROZENSET, value, depth - 1)
+        if self.by_class is None:
+            self.by_class = self.registry.by_class
+        kind = self.by_class.get(type(value))
+        if kind is None:
+            return self.write(self.registry.thaw(value), depth)
+        return self.instance(kind, value, depth - 1)
+
+    cdef int claim(self, value) except -1:
+        if self.seen is not None:
+            key = PyLong_FromVoidPtr(<void *> value)
+            if key in self.seen:
+                raise self.registry.aliased(value)
+            self.seen[key] = value
+        return 0
+
+    cdef int sequence(self, int tag, tuple items, int depth) except -1:
+        self.head(tag, len(items))
+        for item in items:
+            self.write(item, depth)
+        return 0
+
+    cdef int mapping(self, dict value, int depth) except -1:
+        cdef Py_ssize_t count = len(value)
+        cdef bint has_other_keys = False
+        self.claim(value)
+        self.head(DICT, 2 * count)
+        for key, item in value.items():
+            has_other_keys |= type(key) is not str
+            self.write(key, depth)
+            self.write(item, depth)
+            count -= 1
+        if count:
+            raise RuntimeError("dictionary changed during iteration")
+        return check_keys(self.registry, value, value, False) if has_other_keys else 0
+
+    cdef int sorted_items(self, int tag, value, int depth) except -1:
+        cdef tuple items = tuple(value)
+        cdef list encodings = []
+        cdef bytes encoded
+        self.head(tag, len(items))
+        cdef Py_ssize_t position, start = self.size
+        for item in items:
+            position = self.size
+            self.write(item, depth)
+            encodings.append(self.since(position))
+        if len(items) > SMALL_TABLE:  # otherwise, the order does not matter for the check
+            items = tuple([items[index] for index in sorted(range(len(items)), key=encodings.__getitem__)])
+        encodings.sort()
+        self.size = start
+        for encoded in encodings:
+            self.append(encoded, len(encoded))
+        return check_keys(self.registry, items, value, True)
+
+    cdef int instance(self, kind, value, int depth) except -1:
+        cdef bytes data
+        if self.seen is not None and kind.is_mutable:
+            self.claim(value)
+        unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
+        if unknown is None:
+            header, names, encoded = kind.header, kind.plain_names, ()
+            parts = None if names is None else plain_parts(value, names)
+            if parts is None:
+                parts = kind.split(value)
+        else:
+            header, parts, encoded = unknown.split(depth)
+        self.head(OBJECT, 1 + len(parts) + len(encoded))
+        self.text(header)
+        for part in parts:
+            self.write(part, depth)
+        for data in encoded:
+            self.append(data, len(data))
+        return 0
+
+
+@cython.final
+@cython.internal
+@cython.no_gc
+cdef class _Reader:
+    cdef const unsigned char *data
+    cdef Py_ssize_t size, position
+    cdef object registry, adapt
+    cdef dict by_header
+    cdef list instances
+    cdef bint is_frozen
+
+    cdef inline const unsigned char *take(self, Py_ssize_t size) except NULL:
+        if size > self.size - self.position:
+            raise ValueError("the value is truncated")
+        self.position += size
+        return self.data + self.position - size
+
+    cdef inline int head(self, Py_ssize_t *count) except -1:
+        """Return a tag, and set the number of bytes or values that follow it."""
+        cdef int tag = self.take(1)[0], byte, i
+        count[0] = 0
+        if tag < INT:
+            if SHORT_STR <= tag < NONE:
+                count[0] = tag - SHORT_STR
+            return tag
+        if tag > OBJECT:
+            raise ValueError(f"unknown tag {tag}")
+        for i in range(4):
+            byte = self.take(1)[0]
+            count[0] |= (byte & 0x7F) << 7 * i
+            if byte < 0x80:
+                if count[0] > self.size - self.position:
+                    break
+                return tag
+        raise ValueError("the value is truncated")
+
+    cdef uint64_t little_endian(self, Py_ssize_t size) except? 1:
+        """Read up to eight bytes, and extend the sign."""
+        cdef const unsigned char *source = self.take(size)
+        cdef uint64_t bits = <uint64_t> -1 if size and source[size - 1] & 0x80 else 0
+        while size:
+            size -= 1
+            bits = bits << 8 | source[size]
+        return bits
+
+    cdef scalar(self, int tag, Py_ssize_t size):
+        cdef double real = 0
+        cdef uint64_t bits
+        if tag < SHORT_STR:
+            return tag
+        if tag < NONE or tag == STR:
+            return PyUnicode_DecodeUTF8(<char *> self.take(size), size, "surrogatepass")
+        if tag == NONE:
+            return None
+        if tag == FALSE_ or tag == TRUE_:
+            return tag == TRUE_
+        if tag == FLOAT:
+            bits = self.little_endian(8)
+            memcpy(&real, &bits, 8)
+            return real
+        if tag == INT and size <= 8:
+            return <int64_t> self.little_endian(size)
+        data = PyBytes_FromStringAndSize(<char *> self.take(size), size)
+        return data if tag == BYTES else int.from_bytes(data, "little", signed=True)
+
+    cdef int check_container(self, int tag, Py_ssize_t count, int depth) except -1:
+        if depth <= 0:
+            raise ValueError(f"the value is nested more than {<int> DEPTH_MAX} levels deep")
+        if tag == DICT and count & 1:
+            raise ValueError("a key has no value")
+        if tag == OBJECT and not count:
+            raise ValueError("an object has no header")
+        return 0
+
+    cdef list items(self, Py_ssize_t count, int depth):
+        # The list grows as it is read, because nested containers could each claim the rest of the data.
+        cdef list items = []
+        for _ in range(count):
+            items.append(self.read(depth))
+        return items
+
+    cdef read(self, int depth):
+        cdef Py_ssize_t count = 0, i
+        cdef int tag = self.head(&count)
+        cdef list keys, values
+        if tag < LIST:
+            return self.scalar(tag, count)
+        self.check_container(tag, count, depth)
+        if tag == OBJECT:
+            value = self.instance(count - 1, depth - 1)
+            if self.instances is not None:
+                self.instances.append(value)
+            return value
+        if tag == TUPLE:
+            return tuple(self.items(count, depth - 1))
+        if tag == LIST:
+            value = self.items(count, depth - 1)
+        elif tag == DICT:
+            keys, values = [], []
+            for i in range(count >> 1):
+                keys.append(self.read(depth - 1))
+                values.append(self.read(depth - 1))
+            check_keys(self.registry, keys, keys, False)
+            value = {keys[i]: values[i] for i in range(count >> 1)}
+        else:
+            keys = self.items(count, depth - 1)
+            check_keys(self.registry, keys, keys, True)
+            if tag == FROZENSET:
+                return frozenset(keys)
+            value = set(keys)
+        return self.registry.freeze(value) if self.is_frozen else value
+
+    cdef instance(self, Py_ssize_t count, int depth):
+        cdef list parts
+        cdef Py_ssize_t start, i
+        header = self.read(depth)
+        if type(header) is not str:
+            raise ValueError("an object has no header")
+        if self.by_header is None:
+            self.by_header = self.registry.by_header
+        kind = self.by_header.get(header)
+        if kind is None:
+            shape, names = self.registry.parse_header(header, count)
+            parts = []
+            for name in names:
+                if name in shape.stored_names:
+                    parts.append(self.read(depth))
+                else:
+                    start = self.position
+                    self.skip(depth)
+                    parts.append(PyBytes_FromStringAndSize(<char *> self.data + start, self.position - start))
+            return self.adapt(shape, names, parts, self.is_frozen)
+        parts = self.items(count, depth)
+        names = kind.plain_names
+        if names is None or len(names) != count:
+            return kind.join_frozen(parts) if self.is_frozen else kind.join(parts)
+        value = new_object(kind.frozen_class if self.is_frozen else kind.cls)
+        for i in range(count):
+            PyObject_GenericSetAttr(value, names[i], parts[i])
+        return value
+
+    cdef int skip(self, int depth) except -1:
+        """Validate a value without building any instance, and return its tag."""
+        cdef Py_ssize_t count = 0, i
+        cdef int tag = self.head(&count), child
+        if tag < LIST:
+            self.scalar(tag, count)
+            return tag
+        self.check_container(tag, count, depth)
+        for i in range(count):
+            child = self.skip(depth - 1)
+            if tag == OBJECT and i == 0 and not (SHORT_STR <= child < NONE or child == STR):
+                raise ValueError("an object has no header")
+        return tag

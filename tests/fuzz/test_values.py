@@ -1,0 +1,199 @@
+"""Fuzz the decoder of values, in both builds, and give it input that is crafted to be slow.
+
+It may raise only DecodeError. Slow input must be refused, so no test here measures time.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from bisect import bisect
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import make_dataclass
+from decimal import Decimal
+from functools import partial
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from support import values
+from support.builds import BUILDS
+from support.fuzzing import fuzz, mutated
+from zmqraft.errors import DecodeError
+from zmqraft.replicated.store.codec import Codec, inspect, layout
+from zmqraft.replicated.store.codec.registry import Registry
+
+#: Other versions of some classes, so that defaults and unknown fields are fuzzed too.
+OTHERS = [make_dataclass("Box", ["content"]), make_dataclass("Model", ["count", ("new", int, 1)])]
+CODECS = [values.codec_module(build).Codec([values.Owner]) for build in BUILDS]
+OTHER_CODECS = [values.codec_module(build).Codec([values.Owner], OTHERS) for build in BUILDS]
+encode = CODECS[0].encode
+RECORDS = [encode(value) for value in values.examples()]
+MODULUS = sys.hash_info.modulus
+each_codec = pytest.mark.parametrize("codec", CODECS, ids=BUILDS)
+
+
+def container(tag: int, children: Iterable[bytes]) -> bytes:
+    """Encode a container without the checks of the encoder."""
+    items = list(children)
+    head = encode([0] * len(items))
+    return bytes([tag]) + head[1 : len(head) - len(items)] + b"".join(items)
+
+
+def instance(*parts: Any) -> bytes:
+    return container(layout.OBJECT, map(encode, parts))
+
+
+def table(tag: int, keys: Iterable[Any]) -> bytes:
+    if tag == layout.DICT:
+        return container(tag, (part for key in keys for part in (encode(key), b"\0")))
+    return container(tag, map(encode, keys))
+
+
+def random_tree(random: Random, depth: int = 3) -> bytes:
+    """Return well-formed data with parts of the wrong types, which mutating bytes rarely produces."""
+
+    def scrambled(node: Any) -> bytes:
+        if depth and random.random() < 0.15:
+            return random_tree(random, depth - 1)
+        return container(node.tag, map(scrambled, node.children)) if type(node) is layout.Node else encode(node)
+
+    return scrambled(layout.Cursor(random.choice(RECORDS)).parse())
+
+
+def outcome(codec: Codec, data: bytes) -> object:
+    try:
+        scope = codec.scope()
+        value = scope.decode(data)
+    except DecodeError as error:
+        with pytest.raises(DecodeError):
+            codec.decode_frozen(data)
+        return str(error)
+    json.dumps(inspect(data), allow_nan=False)
+    again = scope.encode(value)
+    scope.finish()
+    assert codec.encode(codec.decode(again)) == codec.encode(codec.decode_frozen(data))
+    return again
+
+
+@pytest.mark.parametrize("codecs", [CODECS, OTHER_CODECS], ids=["same classes", "other versions"])
+def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> None:
+    def draw(random: Random) -> bytes:
+        return random_tree(random) if random.random() < 0.5 else mutated(random, random.choice(RECORDS), RECORDS)
+
+    def check(data: Any) -> None:
+        assert len({outcome(codec, data) for codec in codecs}) == 1
+        with suppress(DecodeError):
+            json.dumps(inspect(data), allow_nan=False)
+
+    assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
+    codec = CODECS[-1]
+    errors = [values.SoldOutError("A1", 5), OSError(2, "a", "b"), KeyError(values.Point(1)), SyntaxError("a")]
+    records = [codec.encode_error(error) for error in errors]
+
+    def check(data: Any) -> None:
+        error = codec.decode_error(data)
+        assert isinstance(error, Exception)
+        assert not isinstance(error, TimeoutError)
+        str(error)
+
+    assert fuzz(seed, fuzz_seconds, lambda random: mutated(random, random.choice(records), records + RECORDS), check)
+
+
+@each_codec
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(instance(":Decimal", 2**80_000), id="Decimal of an integer"),
+        pytest.param(instance(":bytearray", 2**40), id="bytearray of a size"),
+        pytest.param(instance("=Bits", 2**80_000), id="huge flag"),
+        pytest.param(instance(":defaultdict", "exit", {}), id="factory"),
+        *(
+            pytest.param(instance(":time", "01:00", 0, None, key), id=f"zone {key}")
+            for key in ("../../../etc/passwd", "/etc/localtime", "./UTC", "zone.tab")
+        ),
+        pytest.param(instance("subprocess.Popen\nargs", "true"), id="foreign class"),
+        pytest.param(b"\xa7\x01" * 100_000 + b"\0", id="deep"),
+        pytest.param(instance("Box\ncontent\nx", 1, 1)[:-1] + b"\xa7\x01" * 100_000 + b"\0", id="deep unknown field"),
+        pytest.param(b"\xa7\xff\xff\xff\x7f", id="huge count"),
+    ],
+)
+def test_refuses_hostile_value(codec: Codec, data: bytes) -> None:
+    with pytest.raises(DecodeError):
+        codec.decode(data)
+
+
+@each_codec
+@pytest.mark.parametrize("tag", [layout.DICT, layout.SET, layout.FROZENSET])
+@pytest.mark.parametrize("wrap", [int, Decimal, values.Point, lambda n: (n,), lambda n: UUID(int=n)])
+def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int], Any]) -> None:
+    keys = [wrap(n * MODULUS) for n in range(100)]
+    with pytest.raises(DecodeError, match="collide"):
+        codec.decode(table(tag, keys))
+    with pytest.raises(ValueError, match="collide"):
+        codec.encode(dict.fromkeys(keys) if tag == layout.DICT else set(keys))
+
+
+@each_codec
+def test_refuses_equal_hashes_of_keys_that_are_slow_to_compare(codec: Codec) -> None:
+    sets = [frozenset({0, n * MODULUS}) for n in (1, 2)]
+    for keys in (sets, [Decimal(0), MODULUS << 8000]):
+        with pytest.raises(DecodeError, match="collide"):
+            codec.decode(table(layout.SET, keys))
+
+
+def one_probe_sequence(size: int) -> list[int]:
+    """Return distinct integers that fill a long probe sequence of a dict, and then many that run into its start."""
+    keys = [0]
+    while len(keys) < size * 0.45:
+        keys.append((5 * keys[-1] + 1) % size)
+    filled, early, key = set(keys), set(keys[: len(keys) // 2]), size
+    while len(keys) < size * 0.6:
+        key += 1
+        slot, perturb = key % size, key
+        while perturb and slot in filled:
+            perturb >>= 5
+            slot = (5 * slot + 1 + perturb) % size
+        if not perturb and slot in early:
+            keys.append(key)
+    return keys
+
+
+@each_codec
+def test_refuses_distinct_hashes_with_one_probe_sequence(codec: Codec) -> None:
+    keys = one_probe_sequence(2**12)
+    with pytest.raises(DecodeError, match="collide"):
+        codec.decode(table(layout.DICT, keys))
+    with pytest.raises(ValueError, match="collide"):
+        codec.encode(dict.fromkeys(keys))
+
+
+@pytest.mark.parametrize(("tag", "count"), [(layout.DICT, 300), (layout.SET, 1500)])
+def test_builds_count_probes_alike(tag: int, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Registry, "check_keys", lambda *_: None)
+
+    def is_refused(codec: Codec, colliding: int) -> bool:
+        try:
+            codec.decode(table(tag, [*range(1100), *(n * MODULUS for n in range(1, colliding))]))
+        except DecodeError:
+            return True
+        return False
+
+    limit = bisect(range(2 * count), False, key=partial(is_refused, CODECS[-1]))
+    assert (is_refused(CODECS[0], limit - 1), is_refused(CODECS[0], limit)) == (False, True)
+
+
+@each_codec
+@pytest.mark.parametrize(
+    "key", [int, lambda n: n << 48, lambda n: n / 1024, lambda n: 1 << n, lambda n: (n % 7 - 3, n)]
+)
+def test_accepts_regular_keys(codec: Codec, key: Callable[[int], Any]) -> None:
+    keys = [key(n) for n in range(1500)]
+    for value in (dict.fromkeys(keys), set(keys)):
+        assert codec.decode(codec.encode(value)) == value

@@ -1,0 +1,621 @@
+"""The value codec, in both builds: round trips, refusals, schema changes, read-only values and exceptions."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import dataclasses
+import enum
+import functools
+import json
+import pickle
+import re
+import sys
+import types
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime, timedelta, tzinfo
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import attrs
+import fastapi.encoders
+import pydantic
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from support import values
+from support.builds import BUILDS
+from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slotted, codec_module, describe, examples
+from zmqraft import errors
+from zmqraft.errors import CommandError, DecodeError
+from zmqraft.replicated.store.codec import Codec, inspect
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX
+
+READ_ONLY = "is read-only outside a command; change it in a @command"
+
+
+@pytest.fixture(scope="module", params=BUILDS)
+def module(request: pytest.FixtureRequest) -> Any:
+    return codec_module(request.param)
+
+
+@pytest.fixture(scope="module")
+def codec(module: Any) -> Codec:
+    return module.Codec([values.Owner])
+
+
+def nested(wrap: Callable[[Any], Any], depth: int, value: Any = 1) -> Any:
+    return functools.reduce(lambda inner, _: wrap(inner), range(depth), value)
+
+
+# --- round trips ------------------------------------------------------------------------------------------------------
+
+
+def check_round_trip(codec: Codec, value: Any) -> bytes:
+    data = codec.encode(value)
+    assert data[0] != 0xC1
+    frozen, scope = codec.decode_frozen(data), codec.scope()
+    assert describe(codec.decode(data)) == describe(frozen) == describe(value)
+    assert codec.encode(frozen) == data
+    assert scope.encode(scope.decode(data), data) is data
+    json.dumps(inspect(data), allow_nan=False)
+    return data
+
+
+def test_examples_round_trip(codec: Codec) -> None:
+    for value in examples():
+        assert codec.decode(check_round_trip(codec, value)) == value
+
+
+SCALARS = st.one_of(
+    *(st.none(), st.booleans(), st.integers(), st.floats(), st.text(st.characters()), st.binary(), st.uuids()),
+    *(st.decimals().filter(lambda number: not number.is_snan()), st.dates(), st.timedeltas(), st.times()),
+    st.datetimes(timezones=st.none() | st.sampled_from(["UTC", "Europe/Paris", "Asia/Kathmandu"]).map(ZoneInfo)),
+    st.integers(0, 7).map(values.Access),
+    st.integers(-2, 2**40).map(values.Bits),
+)
+KEYS = st.recursive(
+    SCALARS, lambda keys: st.tuples(keys, keys) | st.frozensets(keys, max_size=3) | keys.map(Point), max_leaves=4
+)
+VALUES = st.recursive(
+    SCALARS | st.sets(KEYS, max_size=4),
+    lambda inner: st.one_of(
+        *(st.lists(inner, max_size=4).map(cls) for cls in (list, tuple, deque)),
+        *(st.dictionaries(KEYS, inner, max_size=3).map(cls) for cls in (dict, OrderedDict, Counter)),
+        *(inner.map(cls) for cls in (Box, Slotted, Pair, Crate)),
+        inner.map(lambda each: OpenModel(content=each, other=1)),
+    ),
+    max_leaves=8,
+)
+CODECS = [codec_module(build).Codec([values.Owner]) for build in BUILDS]
+
+
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(VALUES)
+def test_any_value_round_trips_with_the_same_bytes_in_both_builds(value: Any) -> None:
+    assert len({check_round_trip(codec, value) for codec in CODECS}) == 1
+
+
+def test_format_is_stable(codec: Codec) -> None:
+    data = codec.encode({"a": [None, True, -129, 1.0, b"x"], 1: ({"b", "a", 3}, Point(Color.RED))})
+    assert data == (
+        b"\xab\x04\x81a\xa7\x05\xa0\xa2\xa4\x02\x7f\xff\xa3\0\0\0\0\0\0\xf0\x3f\xa6\x01x"
+        b"\x01\xa8\x02\xa9\x03\x03\x81a\x81b\xac\x03\x89Point\nx\ny\xac\x02\x86=Color\x83RED\x00"
+    )
+
+
+def test_set_encoding_is_independent_of_iteration_order(codec: Codec) -> None:
+    first, second = map(set, ([0, 8], [8, 0]))
+    assert list(first) != list(second)
+    assert codec.encode(first) == codec.encode(second)
+
+
+def test_offsets_parsed_by_pydantic_come_back_equal(codec: Codec) -> None:
+    value = pydantic.TypeAdapter(datetime).validate_python("2026-01-01T00:00:00+02:00")
+    assert codec.decode(codec.encode(value)).isoformat() == value.isoformat()
+
+
+def test_decoding_runs_no_constructor_and_ignores_caches(module: Any) -> None:
+    @dataclass
+    class Price:
+        cents: int
+
+        def __post_init__(self) -> None:
+            self.cents *= 100
+
+        @functools.cached_property
+        def text(self) -> str:
+            return str(self.cents)
+
+    codec, price = module.Codec([], [Price]), Price(1)
+    assert price.text == "100"
+    assert vars(codec.decode(codec.encode(price))) == {"cents": 100}
+
+
+def test_threads_share_a_codec(codec: Codec) -> None:
+    interval, value = sys.getswitchinterval(), examples()
+    sys.setswitchinterval(1e-5)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            assert len(set(pool.map(lambda _: check_round_trip(codec, value), range(8)))) == 1
+    finally:
+        sys.setswitchinterval(interval)
+
+
+def test_inspect_needs_no_classes(codec: Codec) -> None:
+    value = {1: Box(UUID(int=1)), 2: [Color.RED, deque([b"a"]), OpenModel(x=1), {(1,): float("nan")}]}
+    assert inspect(codec.encode(value)) == {
+        "1": {"__class__": "Box", "content": "00000000-0000-0000-0000-000000000001", "tags": []},
+        "2": [
+            "Color.RED",
+            ["b'a'"],
+            {"__class__": "OpenModel", "content": None, "x": 1, "_note": "none"},
+            [[[1], "nan"]],
+        ],
+    }
+    assert json.dumps(inspect(codec.encode(10**5000)))
+
+
+# --- refusals ---------------------------------------------------------------------------------------------------------
+
+
+class Zone(tzinfo):
+    def utcoffset(self, _: Any) -> timedelta:
+        return timedelta(0)
+
+
+class Table:
+    __zmqraft_not_a_value__ = "assign it to an attribute"
+
+
+def with_attribute(value: Any) -> Any:
+    vars(value)["stray"] = 1
+    return value
+
+
+def without_tags(value: Any) -> Any:
+    del value.tags
+    return value
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ({"a": [object()]}, "['a'][0]: a value of type object cannot be stored: use built-in types"),
+        (Box(Model(content=deque([1, Path()]))), ".content.content[1]: a value of type PosixPath"),
+        ({1j: 1}, "{1j}: a value of type complex"),
+        (type("Text", (str,), {})(), "come back as a plain str"),
+        (type("Later", (datetime,), {})(2026, 1, 1), "come back as a plain datetime"),
+        (make_dataclass("Listed", [], bases=(list,))(), "come back as a plain list"),
+        (make_dataclass("Unknown", [])(), "Peer(..., types=[Unknown])"),
+        (make_dataclass("Box", [])(), "several classes are named Box"),
+        (Pair(Table()), ".first: a value of type Table cannot be stored: assign it to an attribute"),
+        ([defaultdict(lambda: 1)], "[0]: the factory"),
+        (datetime(2026, 1, 1, tzinfo=Zone()), "the time zone"),
+        ([with_attribute(Box(1))], "[0]: Box.stray is not a field"),
+        (with_attribute(without_tags(Box(1))), "Box.stray is not a field"),
+        (with_attribute(Model()), "Model.stray is not a field"),
+        (with_attribute(Counter()), "the attributes of a Counter"),
+        (without_tags(Box(1)), "Box.tags is not set"),
+    ],
+    ids=lambda each: each if type(each) is str else "",
+)
+def test_refuses_with_path_and_remedy(codec: Codec, value: Any, message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=re.escape(message)):
+        codec.encode(value)
+
+
+def test_refuses_slot_that_is_not_a_field(module: Any) -> None:
+    cls = type("Wider", (Slotted,), {"__slots__": ("stray",)})
+    codec, value = module.Codec([], [cls]), cls(1)
+    assert codec.decode(codec.encode(value)) == value
+    value.stray = 2
+    with pytest.raises(TypeError, match="stray is not a field"):
+        codec.encode(value)
+
+
+@pytest.mark.parametrize("wrap", [lambda each: [each], lambda each: {0: each}, Pair, lambda each: frozenset({each})])
+def test_depth_limit_is_the_same_on_both_sides(codec: Codec, wrap: Callable[[Any], Any]) -> None:
+    data = codec.encode(nested(wrap, DEPTH_MAX))
+    assert codec.decode(data) == nested(wrap, DEPTH_MAX)
+    with pytest.raises(ValueError, match="more than 64 levels"):
+        codec.encode(nested(wrap, DEPTH_MAX + 1))
+    with pytest.raises(DecodeError, match="more than 64 levels"):
+        codec.decode(b"\xa7\x01" + data)
+
+
+def test_size_limit_is_the_same_on_both_sides(codec: Codec) -> None:
+    data = codec.encode(bytes(SIZE_MAX - 5))
+    assert len(codec.decode(data)) == SIZE_MAX - 5
+    with pytest.raises(DecodeError, match="larger than"):
+        codec.decode(b"\xa7\x01" + data)
+    with pytest.raises(ValueError, match="larger than"):
+        codec.encode(nested(lambda each: [each, each], 50, bytes(2**20)))
+
+
+def test_refuses_cycle(codec: Codec) -> None:
+    box = Box(None)
+    box.content = [box]
+    with pytest.raises(ValueError, match="contains itself"):
+        codec.encode(box)
+
+
+@pytest.mark.parametrize("value", [[], {}, set(), bytearray(), deque(), Counter(), Slotted(1), Model(), Point([])])
+def test_scope_refuses_mutable_value_in_two_places(codec: Codec, value: Any) -> None:
+    assert codec.decode(codec.encode([value, value])) == [value, value]
+    with pytest.raises(ValueError, match=r"^\['a'\].*in two places"):
+        codec.scope().encode({"a": value, "b": value})
+    scope = codec.scope()
+    scope.encode(value)
+    with pytest.raises(ValueError, match="in two places"):
+        scope.encode([value])
+
+
+def test_scope_allows_shared_immutable_values_and_reused_ids(codec: Codec) -> None:
+    scope, shared = codec.scope(), (Point(1), frozenset({1}), Pair(1), Color.RED, values.FrozenModel(content=1))
+    for _ in range(5):
+        data = codec.encode([shared, shared, deque([1])])
+        assert scope.encode([shared, shared, deque([1])], data) is data
+
+
+# --- finding classes --------------------------------------------------------------------------------------------------
+
+
+def owner_in_module(monkeypatch: pytest.MonkeyPatch, body: dict[str, Any], name: str = "app", **names: Any) -> type:
+    """Return a class in a new module, whose globals are ``names``."""
+    module = types.ModuleType(name)
+    vars(module).update(names)
+    monkeypatch.setitem(sys.modules, name, module)
+    return type("Owner", (), {"__module__": name, **body})
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        dict[str, list[Point | None]],
+        Annotated[Point, "text"],
+        NewType("Place", Point),
+        TypedDict("Row", {"point": Point}),
+        make_dataclass("Outer", [("inner", make_dataclass("Inner", [("point", Point)]))]),
+        attrs.make_class("Outer", {"point": attrs.field(type=Point)}),
+        pydantic.create_model("Outer", point=(Point, ...)),
+        values.Page[Point],
+        "list['lib.Point']",
+        "dict[Missing, lib.Point]",
+    ],
+)
+def test_finds_classes_through_annotations(monkeypatch: pytest.MonkeyPatch, hint: Any) -> None:
+    def method() -> None: ...
+
+    method.__annotations__, method.__module__ = {"first": "Missing", "second": hint, "third": Literal[Color.RED]}, "app"
+    descriptor = types.SimpleNamespace(__wrapped__=method)
+    for body in ({"method": descriptor}, {"__annotations__": method.__annotations__}):
+        fields = Codec(
+            [type("Derived", (owner_in_module(monkeypatch, body, lib=values),), {"__module__": "app"})]
+        ).fields
+        assert (fields["Point"], fields["Color"]) == (("x", "y"), ("RED", "GREEN"))
+
+
+def test_precedence_of_classes_with_one_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two, three = (make_dataclass("Item", [name]) for name in "abc")
+    annotated = owner_in_module(monkeypatch, {"__annotations__": {"item": two}}, Item=one)
+    assert Codec([annotated]).fields == {"Item": ("b",)}
+    assert Codec([annotated], [three]).fields == {"Item": ("c",)}
+    tied = Codec([owner_in_module(monkeypatch, {}, One=one, Two=two)])
+    with pytest.raises(TypeError, match="several classes are named Item"):
+        tied.encode(one(1))
+    with pytest.raises(DecodeError, match="several classes are named Item"):
+        tied.decode(Codec([], [one]).encode(one(1)))
+
+
+def test_own_classes_do_not_clash_with_those_of_the_application() -> None:
+    own, other = (make_dataclass("Timer", ["id"]) for _ in range(2))
+    own.__module__ = "zmqraft.replicated"
+    codec = Codec([], [own, other])
+    assert codec.decode(codec.encode([own(1), other(1)])) == [own(1), other(1)]
+
+
+def test_rejects_types_that_are_not_value_classes() -> None:
+    with pytest.raises(TypeError, match=r"types: .*Path.* is not a dataclass"):
+        Codec([], [Path])
+
+
+# --- schema changes ---------------------------------------------------------------------------------------------------
+
+
+def make_class(kind: str, *required: str, **defaults: Any) -> Any:
+    """Return a version of the class Hold. A callable default is a factory."""
+    if kind == "tuple":
+        cls: Any = NamedTuple("Hold", [(name, Any) for name in (*required, *defaults)])
+        cls._field_defaults = {name: each() if callable(each) else each for name, each in defaults.items()}
+        return cls
+    make = {"dataclass": field, "model": pydantic.Field, "attrs": attrs.field}[kind]
+    factory = "factory" if kind == "attrs" else "default_factory"
+    fields = {name: make() for name in required}
+    fields |= {name: make(**{factory if callable(each) else "default": each}) for name, each in defaults.items()}
+    if kind == "model":
+        return pydantic.create_model("Hold", **{name: (Any, each) for name, each in fields.items()})
+    if kind == "attrs":
+        return attrs.make_class("Hold", fields, slots=True)
+    return make_dataclass("Hold", [(name, Any, each) for name, each in fields.items()])
+
+
+MUTABLE_KINDS = ["dataclass", "attrs", "model"]
+
+
+class Versions:
+    """Old code, and new code with one more field, whose class the old code lacks."""
+
+    def __init__(self, module: Any, kind: str) -> None:
+        self.Old, self.New = make_class(kind, "user"), make_class(kind, "user", color=list)
+        self.old, self.new = module.Codec([], [self.Old]), module.Codec([], [self.New, Color])
+        self.record = self.new.encode([self.New(user="ada", color=Color.RED)])
+
+
+@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
+def test_reading_another_version_writes_nothing(module: Any, kind: str) -> None:
+    versions = Versions(module, kind)
+    older = versions.old.encode([versions.Old(user="ada"), versions.Old(user="bob")])
+    for codec, record in ((versions.old, versions.record), (versions.new, older)):
+        scope = codec.scope()
+        assert scope.encode(scope.decode(record), record) is record
+        scope.finish()
+    assert versions.old.decode(versions.record) == [versions.Old(user="ada")]
+    with pytest.raises(TypeError, match=READ_ONLY):
+        versions.new.decode_frozen(older)[0].color.append(1)
+    scope = versions.new.scope()
+    holds = scope.decode(older)
+    holds[0].color.append(1)
+    assert [hold.color for hold in versions.new.decode(scope.encode(holds, older))] == [[1], []]
+
+
+@pytest.mark.parametrize("kind", MUTABLE_KINDS)
+def test_old_code_keeps_unknown_fields(module: Any, kind: str) -> None:
+    versions = Versions(module, kind)
+    scope = versions.old.scope()
+    holds = scope.decode(versions.record)
+    holds[0].user = "bob"
+    scope.encode([versions.Old(user="eve")], versions.record)
+    moved = scope.encode({"moved": holds[0]})
+    scope.finish()
+    assert describe(versions.new.decode(moved)) == describe({"moved": versions.New(user="bob", color=Color.RED)})
+
+
+def test_unknown_field_of_a_model_stays_unset(module: Any) -> None:
+    versions = Versions(module, "model")
+    scope = versions.old.scope()
+    record = scope.encode(scope.decode(versions.new.encode(versions.New(user="ada"))))
+    assert versions.new.decode(record).model_fields_set == {"user"}
+
+
+def test_unknown_fields_count_toward_the_depth_limit(module: Any) -> None:
+    versions = Versions(module, "dataclass")
+    scope = versions.old.scope()
+    hold = scope.decode(versions.new.encode(versions.New("ada", nested(lambda each: [each], DEPTH_MAX - 1))))
+    with pytest.raises(ValueError, match="levels"):
+        scope.encode([hold])
+
+
+@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
+@pytest.mark.parametrize("is_argument", [False, True])
+def test_refuses_to_replace_instance_with_unknown_fields(module: Any, kind: str, is_argument: bool) -> None:
+    versions = Versions(module, kind)
+    scope, replacement = versions.old.scope(), versions.Old(user="bob")
+    scope.decode(versions.record)
+    scope.encode([scope.decode(versions.old.encode(replacement)) if is_argument else replacement], versions.record)
+    with pytest.raises(ValueError, match="would drop the stored field 'color' of a Hold"):
+        scope.finish()
+
+
+def test_may_delete_instance_with_unknown_fields(module: Any) -> None:
+    versions = Versions(module, "dataclass")
+    record = b"\xa7\x02" + versions.record + versions.old.encode(versions.Old("bob"))
+    scope = versions.old.scope()
+    _, other = scope.decode(record)
+    other.user = "eve"
+    scope.encode([other], record)
+    scope.finish()
+
+
+@pytest.mark.parametrize("kind", MUTABLE_KINDS)
+def test_volatile_default_is_fixed_by_the_first_command(module: Any, kind: str) -> None:
+    inner = make_dataclass("Inner", [("id", UUID, field(default_factory=uuid4))])
+    old, new = make_class(kind), make_class(kind, id=uuid4, slow=lambda: 1, inner=inner, tags=set, model=Model)
+    codec, record = module.Codec([], [new, inner, Model]), Codec([], [old]).encode(old())
+    assert codec.volatile_fields["Hold"] == {"id", "slow", "inner"}
+    scope = codec.scope()
+    hold = scope.decode(record)
+    assert codec.decode(scope.encode(hold, record)) == hold
+    # Two calls of a coarse clock may return the same value.
+    coarse = module.Codec([], [make_class(kind, day=lambda: 1)]).scope()
+    assert coarse.encode(coarse.decode(record), record) != record
+
+
+def test_defaults_may_depend_on_other_fields(module: Any) -> None:
+    old = make_class("dataclass", "user")
+    record = Codec([], [old]).encode(old("ada"))
+    factory = attrs.Factory(lambda self: self.user.upper(), takes_self=True)
+    for cls in (
+        attrs.make_class("Hold", {"user": attrs.field(), "loud": attrs.field(default=factory)}),
+        make_class("model", "user", loud=lambda fields: fields["user"].upper()),
+    ):
+        assert module.Codec([], [cls]).decode(record).loud == "ADA"
+
+
+@pytest.mark.parametrize("kind", MUTABLE_KINDS)
+def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
+    versions, renamed = Versions(module, kind), make_class(kind, "owner", paid=False)
+    codec = module.Codec([], [renamed])
+    with pytest.raises(DecodeError, match="has no field owner; give it a default, or set it in upgrade"):
+        codec.scope().decode(versions.record)
+    scope = codec.scope(is_upgrade=True)
+    with pytest.raises(ValueError, match=r"\[0\]: Hold.owner is not set"):
+        scope.encode(scope.decode(versions.record))
+    (hold,) = scope.decode(versions.record)
+    assert module.unknown_fields(hold) == {"user": "ada", "color": "Color.RED"}
+    hold.owner = module.unknown_fields(hold)["user"]
+    assert scope.encode([hold], versions.record) == codec.encode([renamed(owner="ada")])
+    scope.finish()
+    assert module.unknown_fields(renamed(owner="ada")) == {}
+
+
+def test_upgrade_writes_defaults(module: Any) -> None:
+    versions = Versions(module, "dataclass")
+    scope, record = versions.new.scope(is_upgrade=True), versions.old.encode(versions.Old("ada"))
+    assert scope.encode(scope.decode(record), record) == versions.new.encode(versions.New("ada"))
+
+
+def test_enums_are_stored_by_name(module: Any) -> None:
+    old, new = enum.Flag("Mode", "A B C"), enum.Flag("Mode", "X B A")
+    writer, reader = module.Codec([], [old]), module.Codec([], [new])
+    assert reader.decode(writer.encode([old.A, old.A | old.B])) == [new.A, new.A | new.B]
+    with pytest.raises(DecodeError, match="Mode has no member 'C'"):
+        reader.decode(writer.encode(old.C))
+    with pytest.raises(DecodeError, match="the class 'Mode' is unknown"):
+        module.Codec([]).decode(writer.encode(old.A))
+
+
+def test_keys_that_differ_only_in_unknown_fields_are_not_merged(module: Any, codec: Codec) -> None:
+    with pytest.raises(DecodeError, match="are equal"):
+        module.Codec([], [make_dataclass("Point", ["x"], frozen=True)]).decode(codec.encode({Point(1, 1), Point(1, 2)}))
+
+
+# --- read-only values -------------------------------------------------------------------------------------------------
+
+CONTAINERS = [
+    *([2, 1], {1: 2}, {1, 2}, bytearray(b"\2\1"), deque([2, 1], 5)),
+    *(Counter([1, 2]), OrderedDict({1: 2, 2: 3}), defaultdict(list, {1: [2]})),
+]
+INSTANCES = [Box([1]), Slotted([1]), Crate([1]), Model(content=[1]), OpenModel(content=[1], other=[2])]
+
+
+@pytest.mark.parametrize("value", CONTAINERS, ids=repr)
+def test_no_method_modifies_a_frozen_container(codec: Codec, value: Any) -> None:
+    data = codec.encode(value)
+    frozen = codec.decode_frozen(data)
+    for name in set(dir(value)) - {"__init__", "__class__"}:
+        for args in ((), (1,), (7,), ([1, 7],), ({1},), ({7: 7},), (0, 7)):
+            mutable = codec.decode(data)
+            try:
+                getattr(mutable, name)(*args)
+            except Exception:
+                continue
+            if codec.encode(mutable) != data and name not in ("__getitem__", "__missing__"):
+                with pytest.raises(TypeError, match=READ_ONLY):
+                    getattr(frozen, name)(*args)
+            else:
+                with suppress(TypeError):
+                    getattr(frozen, name)(*args)
+    assert codec.encode(frozen) == data
+
+
+def test_frozen_defaultdict_returns_a_frozen_default(codec: Codec) -> None:
+    with pytest.raises(TypeError, match=READ_ONLY):
+        codec.decode_frozen(codec.encode(defaultdict(list)))["a"].append(1)
+
+
+@pytest.mark.parametrize("value", INSTANCES, ids=repr)
+def test_frozen_instance_refuses_changes(codec: Codec, value: Any) -> None:
+    frozen = codec.decode_frozen(codec.encode(value))
+    for change in (lambda: setattr(frozen, "content", 1), lambda: delattr(frozen, "content"), frozen.content.clear):
+        with pytest.raises(TypeError, match=READ_ONLY):
+            change()
+
+
+@pytest.mark.parametrize("value", CONTAINERS + INSTANCES, ids=repr)
+def test_frozen_value_looks_like_the_original_and_copies_are_mutable(codec: Codec, value: Any) -> None:
+    frozen = codec.decode_frozen(codec.encode(value))
+    assert (frozen, value, repr(frozen)) == (value, frozen, repr(value))
+    assert isinstance(frozen, type(value))
+    shallow = [copy.copy(frozen), *([frozen.copy()] if value in CONTAINERS else [])]
+    deep = [copy.deepcopy(frozen), pickle.loads(pickle.dumps(frozen))]
+    assert [(type(each), describe(each)) for each in shallow + deep] == [(type(value), describe(value))] * len(
+        shallow + deep
+    )
+    assert {type(getattr(each, "content", [])) for each in deep} == {list}
+
+
+@pytest.mark.parametrize("value", INSTANCES, ids=repr)
+def test_frozen_instances_work_with_their_libraries(codec: Codec, value: Any) -> None:
+    frozen = codec.decode_frozen(codec.encode(value))
+    if isinstance(value, Crate):
+        assert attrs.asdict(frozen) == attrs.asdict(value)
+        changed = attrs.evolve(frozen, content=2)
+    else:
+        adapter = pydantic.TypeAdapter(list[type(value) | Point | None])
+        assert adapter.dump_json(adapter.validate_python([frozen])) == adapter.dump_json([value])
+        assert json.dumps(fastapi.encoders.jsonable_encoder(frozen)) == json.dumps(adapter.dump_python([value])[0])
+        if isinstance(value, pydantic.BaseModel):
+            assert frozen.model_copy(deep=True).model_dump() == frozen.model_dump() == value.model_dump()
+            changed = frozen.model_copy(update={"content": 2})
+        else:
+            dataclasses.asdict(frozen)["content"].append(1)
+            changed = dataclasses.replace(frozen, content=2)
+    changed.content += 1
+    assert (type(changed), frozen) == (type(value), value)
+
+
+def test_freezing_does_not_trigger_subclass_hooks(module: Any) -> None:
+    @dataclass
+    class Final:
+        def __init_subclass__(cls) -> None:
+            raise AssertionError
+
+    codec = module.Codec([], [Final])
+    assert codec.decode_frozen(codec.encode(Final())) == Final()
+
+
+# --- exceptions -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError(Point(1)),
+        ValueError(),
+        FileNotFoundError(2, "missing", "a.txt"),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
+        values.SoldOutError("A1", 5),
+        *(cls("no") for cls in (CommandError, DecodeError, errors.LeaseLostError, errors.AccessDeniedError)),
+    ],
+    ids=repr,
+)
+def test_known_exception_keeps_type_arguments_attributes_and_notes(codec: Codec, error: Exception) -> None:
+    error.add_note("a note")
+    back = codec.decode_error(codec.encode_error(error))
+    assert (type(back), back.args, str(back), vars(back)) == (type(error), error.args, str(error), vars(error))
+
+
+@pytest.mark.parametrize(
+    "cls",
+    [
+        *(TimeoutError, ConnectionResetError, StopIteration, StopAsyncIteration, SystemExit, asyncio.CancelledError),
+        *(errors.ClosedError, errors.RequestTimeoutError, type("KeyError", (Exception,), {})),
+    ],
+)
+def test_unknown_or_misleading_exception_becomes_command_error(codec: Codec, cls: type[BaseException]) -> None:
+    back = codec.decode_error(codec.encode_error(cls("why")))
+    assert (type(back), str(back)) == (CommandError, f"{cls.__name__}: why")
+
+
+def test_exception_is_bounded_and_leaves_out_what_cannot_be_encoded(codec: Codec) -> None:
+    error = ValueError("x" * 10**6, Path("a"), *[bytes(50_000)] * 100)
+    vars(error).update(path=Path(), huge=bytes(10**6), small=1, __notes__=["y" * 10**5] * 1000)
+    data = codec.encode_error(error)
+    back = codec.decode_error(data)
+    assert len(data) < 250_000
+    assert (type(back), back.args[0][:3], back.args[1]) == (ValueError, "xxx", "PosixPath('a')")
+    assert vars(back).keys() == {"small", "__notes__"}
+
+
+def test_encoding_a_broken_exception_never_raises(codec: Codec) -> None:
+    broken = type("Broken", (Exception,), {"__str__": sys.exit, "args": property(sys.exit), "__notes__": 5})
+    assert str(codec.decode_error(codec.encode_error(broken()))) == "Broken"
+    assert type(codec.decode_error(codec.encode(5))) is DecodeError
