@@ -40,7 +40,9 @@ tests=(
   tests/unit/replicated/test_codec.py tests/fuzz/test_values.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1
-export ASAN_OPTIONS=detect_leaks=1
+# pydantic, which the tests of the codec use, never frees a few tables.
+echo leak:_pydantic_core >"$work/suppressions"
+export ASAN_OPTIONS=detect_leaks=1 LSAN_OPTIONS=suppressions=$work/suppressions
 LD_PRELOAD=$libasan "$python" -c '
 import pathlib, zmqraft._accel, zmqraft._speedups.frames as frames
 assert pathlib.Path(frames.__file__).is_relative_to(pathlib.Path.cwd()), frames.__file__'
