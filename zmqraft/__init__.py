@@ -21,6 +21,7 @@ from zmqraft.errors import (
     ConfigurationError,
     DecodeError,
     DiskFullError,
+    IdempotencyKeyError,
     LeaseLostError,
     OutcomeUnknownError,
     PeerFailedError,
@@ -37,13 +38,16 @@ if TYPE_CHECKING:
     from zmqraft.replicated import (
         Client,
         KeyValue,
-        Lease,
+        ObjectLimits,
         Observer,
         Peer,
+        Queue,
         Replicated,
+        Table,
+        Timer,
         command,
-        new_request_id,
         query,
+        unknown_fields,
     )
 
 __all__ = [
@@ -54,13 +58,15 @@ __all__ = [
     "ConfigurationError",
     "DecodeError",
     "DiskFullError",
+    "IdempotencyKeyError",
     "KeyValue",
-    "Lease",
     "LeaseLostError",
+    "ObjectLimits",
     "Observer",
     "OutcomeUnknownError",
     "Peer",
     "PeerFailedError",
+    "Queue",
     "ReplicaFailedError",
     "Replicated",
     "RequestError",
@@ -68,10 +74,12 @@ __all__ = [
     "RequestTimeoutError",
     "ResultForgottenError",
     "StorageError",
+    "Table",
+    "Timer",
     "ZmqRaftError",
     "command",
-    "new_request_id",
     "query",
+    "unknown_fields",
 ]
 
 __version__ = "0.2.0"

@@ -198,11 +198,15 @@ class ClosedError(RequestError):
 
 
 class CommandError(ZmqRaftError):
-    """A command or query failed, and the original exception cannot be raised in the caller's process.
+    """A command or query failed, and nothing was changed.
 
-    Either the exception's class is not available in this process, or the command was rejected without any effect.
-    A command is rejected if some members do not yet support the command or the class of one of its arguments.
+    Either the leader refused or aborted the call, or it raised an exception whose class this process does not have.
+    Only a `DecodeError` about a result can follow a call that has succeeded, and then it says so.
     """
+
+
+class IdempotencyKeyError(CommandError):
+    """A call was not run, because its idempotency key belongs to another call or the quota for keys is exhausted."""
 
 
 class DecodeError(CommandError):
@@ -214,31 +218,20 @@ class DecodeError(CommandError):
 
 
 class OutcomeUnknownError(RequestTimeoutError):
-    """A command timed out, but may still take effect.
+    """A command got no response, and may or may not take effect.
 
-    Retry it with the same request id. The command takes effect only once, and the retry returns its result::
+    A call with an idempotency key is safe to retry. It takes effect only once, and the retry returns its result::
 
+        once = peer.options(idempotency_key=order_id)
         try:
-            total = peer.apply(counter.add, 5)
-        except OutcomeUnknownError as error:
-            total = peer.options(request_id=error.request_id).apply(counter.add, 5)
-
-    Attributes:
-        request_id: The request id of the command.
+            total = once.apply(counter.add, 5)
+        except OutcomeUnknownError:
+            total = once.apply(counter.add, 5)
     """
-
-    def __init__(self, request_id: bytes) -> None:
-        super().__init__(
-            "the command timed out, but may still take effect; retry it with options(request_id=error.request_id)"
-        )
-        self.request_id = request_id
 
 
 class ReplicaFailedError(RequestError):
-    """This peer's objects are unusable, because their state has diverged from the other replicas.
-
-    The peer still votes and stores entries.
-    """
+    """A replica does not match the log, and there is no other member from which to copy the state."""
 
 
 class LeaseLostError(ZmqRaftError):

@@ -102,9 +102,9 @@ class LoopDriver(Driver):
     """
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         # This is the default event loop on Windows.
-        if isinstance(self._loop, getattr(asyncio, "ProactorEventLoop", ())):
+        if isinstance(self.loop, getattr(asyncio, "ProactorEventLoop", ())):
             raise ConfigurationError(
                 "ZeroMQ does not work with asyncio's ProactorEventLoop; run your application with "
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
@@ -119,12 +119,12 @@ class LoopDriver(Driver):
         self._wake()
 
     def now(self) -> float:
-        return self._loop.time()
+        return self.loop.time()
 
     def call(self, command: Command) -> None:
         if self._closed:
             raise ClosedError("the client is closed")
-        command(self._loop.time())
+        command(self.loop.time())
         self._wake()
 
     def call_soon(self, command: Command) -> None:
@@ -142,17 +142,21 @@ class LoopDriver(Driver):
         except Exception as cause:
             self._close(self._report_failure(cause))
 
+    def post(self, command: Command) -> None:
+        with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
+            self.loop.call_soon_threadsafe(self.call_if_open, command)
+
     def call_from_finalizer(self, command: Command) -> None:
-        if self._loop.is_closed():
+        if self.loop.is_closed():
             command(0.0)  # only `close` matters now
         else:
-            self._loop.call_soon_threadsafe(self.call_if_open, command)
+            self.loop.call_soon_threadsafe(self.call_if_open, command)
 
     def new_future(self) -> RequestFuture:
-        return RequestFuture(loop=self._loop)  # passing the loop avoids a lookup per future
+        return RequestFuture(loop=self.loop)  # passing the loop avoids a lookup per future
 
     def new_signal(self) -> LoopSignal:
-        return LoopSignal(self._loop)
+        return LoopSignal(self.loop)
 
     def close(self) -> None:
         self._close(ClosedError("the client was closed"))
@@ -173,25 +177,25 @@ class LoopDriver(Driver):
     def _run_commands(self) -> None:
         commands, self._commands = self._commands, []
         for command in commands:
-            command(self._loop.time())
+            command(self.loop.time())
 
     def _wake(self) -> None:
         """Schedule an iteration. Repeated calls are coalesced."""
         if not self._is_scheduled and not self._closed:
             self._is_scheduled = True
-            self._loop.call_soon(self._iterate)
+            self.loop.call_soon(self._iterate)
 
     def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(zmq_socket.getsockopt(zmq.FD))
         self._descriptors[zmq_socket] = descriptor
-        self._loop.add_reader(descriptor, self._wake)
-        self._loop.add_reader(monitor_fd, self._on_connection_event)
+        self.loop.add_reader(descriptor, self._wake)
+        self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         # A closed loop watches nothing.
         with contextlib.suppress(RuntimeError):
-            self._loop.remove_reader(self._descriptors.pop(zmq_socket))
-            self._loop.remove_reader(monitor_fd)
+            self.loop.remove_reader(self._descriptors.pop(zmq_socket))
+            self.loop.remove_reader(monitor_fd)
 
     def _on_connection_event(self) -> None:
         super()._on_connection_event()
@@ -211,7 +215,7 @@ class LoopDriver(Driver):
     def _work(self) -> None:
         self._run_commands()
         for _ in range(_ROUNDS_MAX):
-            now = self._loop.time()
+            now = self.loop.time()
             self.step(now)
             count = self.receive_replies(now) + self.receive_poll_replies(now) + self.receive_published(now)
             if not count and not self.has_work():
@@ -225,12 +229,12 @@ class LoopDriver(Driver):
         deadline = self.next_time()
         if deadline is None or deadline == math.inf:
             return
-        if deadline <= self._loop.time():
+        if deadline <= self.loop.time():
             self._wake()
         elif self._timer is None or deadline < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_at(deadline, self._on_timer)
+            self._timer = self.loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

@@ -1,22 +1,30 @@
-"""Python objects whose state is replicated to every peer of a cluster."""
+"""Python objects whose state is replicated to every peer of a cluster.
+
+``store`` holds the state and runs transactions on it, ``node`` connects that to a cluster, and ``recipes`` has
+ready-made objects. The modules at this level are the public API.
+"""
 
 from __future__ import annotations
 
-from zmqraft.protocol.request_id import new_request_id
 from zmqraft.replicated.client import Client
-from zmqraft.replicated.key_value import KeyValue
-from zmqraft.replicated.locks import Lease
-from zmqraft.replicated.objects import Replicated, command, query
+from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.peer import Observer, Peer
+from zmqraft.replicated.recipes.key_value import KeyValue
+from zmqraft.replicated.store.codec import unknown_fields
+from zmqraft.replicated.store.collections import Queue, Table
+from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 
 __all__ = [
     "Client",
     "KeyValue",
-    "Lease",
+    "ObjectLimits",
     "Observer",
     "Peer",
+    "Queue",
     "Replicated",
+    "Table",
+    "Timer",
     "command",
-    "new_request_id",
     "query",
+    "unknown_fields",
 ]

@@ -1,169 +1,173 @@
-"""The blocking `Peer` and `Observer`, and the base classes that they share with their asyncio versions.
-
-Code that waits is written once, as coroutines. Those of a blocking peer never suspend; see `zmqraft.client.io.waiting`.
-"""
+"""The blocking `Peer` and `Observer`, and the base classes that they share with their asyncio versions."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import copy
-import math
-import threading
-from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+import os
+import random
+import sys
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, ClassVar, Literal, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar, cast
 
-from zmqraft.client.arguments import deadline_after
-from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.io_thread import ThreadSignal
+from zmqraft.api.ready_emitter import Emitter
+from zmqraft.client.arguments import ClientOptions, parse_urls
+from zmqraft.client.io.io_thread import IoThread, check_process
 from zmqraft.client.io.waiting import iterate, run
-from zmqraft.constants import REQUEST_ID_SIZE
-from zmqraft.errors import CommandError, RequestError, RequestTimeoutError, shown
-from zmqraft.protocol import new_request_id
+from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
-from zmqraft.replicated.locks import Lease, end_of
-from zmqraft.replicated.node import Machine, Node, embedded
-from zmqraft.replicated.objects import BoundCommand, Replicated, check_not_in_command
-from zmqraft.replicated.observer import Observation
-from zmqraft.replicated.runner import Runner
-from zmqraft.server.config.settings import Settings
+from zmqraft.replicated.calls import TIMEOUT, BlockingCaller, CallerBase, Channel, client_options, value_types
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.member import Member, Route
+from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_refusal
+from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
+from zmqraft.replicated.node.requests import CallSession, Kind
+from zmqraft.replicated.node.worker import ThreadWorker
+from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, source_of
+from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.view import View
+from zmqraft.server.config.settings import BroadcastSettings, CompactSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
-
-__all__ = ["DEADLINE_S", "Caller", "Observer", "ObserverBase", "Peer", "PeerBase", "checked_secret", "host"]
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-_T = TypeVar("_T")
 
-#: How long a call waits by default.
-DEADLINE_S = 10.0
-
-
-def checked_secret(secret: bytes | str | None, keys: object) -> bytes | str:
-    """Return the secret, which may be missing if there are keys. Raises TypeError if both are missing."""
-    if secret is None and keys is None:
-        raise TypeError("pass keys (the path of a key file; see `zmqraft keys new --help`) or a secret")
-    return b"" if secret is None else secret
+#: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
+_SWITCH_INTERVAL: Final = 0.001
 
 
-class Tracer(Protocol):
-    """What spans need from a tracer of OpenTelemetry."""
+class RealPlatform:
+    """The `Platform` with real clocks, threads and sockets."""
 
-    def start_as_current_span(self, name: str, /) -> contextlib.AbstractContextManager[object]: ...
+    now = staticmethod(time.monotonic)
+    wall_seconds = staticmethod(time.time)
+    start_worker = ThreadWorker
 
+    def __init__(self, options: ClientOptions) -> None:
+        self.options = options
+        self.random: random.Random = random.Random()
 
-@contextlib.contextmanager
-def traced(calls: _T, tracer: Tracer, name: str) -> Iterator[_T]:
-    """Put a call into a span. Use the returned copy of ``calls`` for it, which begins no other span."""
-    untraced: Any = copy.copy(calls)
-    untraced._tracer = None
-    with tracer.start_as_current_span(f"zmqraft {name}"):
-        yield untraced
-
-
-class Caller:
-    """Options for calls, which peers and clients have."""
-
-    def __init__(self, timeout: float | None) -> None:
-        deadline_after(timeout, 0.0)  # raises an error if it is wrong
-        self._timeout = timeout
-        self._request_id: bytes | None = None
-        self._tracer: Tracer | None = None
-
-    def options(
-        self, *, timeout: float | None = None, request_id: bytes | None = None, tracer: Tracer | None = None
-    ) -> Self:
-        """Return a view of this peer with different call options: ``peer.options(timeout=3).apply(...)``.
-
-        Args:
-            timeout: The time limit of each call in seconds. None keeps the current one.
-            request_id: An id from `new_request_id`. A command that is retried with the same id takes effect only once,
-                even after a restart.
-            tracer: An OpenTelemetry tracer, which records a span for each call of `apply`.
-
-        Raises:
-            ValueError: An option is invalid.
-        """
-        if request_id is not None and (type(request_id), len(request_id)) != (bytes, REQUEST_ID_SIZE):
-            raise ValueError(f"not a request id: {shown(request_id)}; create one with new_request_id()")
-        deadline_after(timeout, 0.0)
-        other = copy.copy(self)
-        other._timeout = self._timeout if timeout is None else timeout
-        other._request_id = request_id
-        other._tracer = tracer or self._tracer
-        return other
+    def start_driver(self, session: CallSession) -> SessionDriver:
+        # Otherwise, a busy application thread would delay heartbeats.
+        sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL))
+        return IoThread(session, self.options)
 
 
-class _Threads(Runner):
-    """Lets commands and readers take turns with the objects."""
+def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
+    """Describe the objects of an application. Raises TypeError or ValueError if one cannot be replicated."""
+    return Catalog(named(objects), value_types(types))
 
-    def __init__(self) -> None:
-        self._objects = threading.Lock()
-        # The next thread in line holds this while it waits, so a long run of commands cannot keep a reader waiting.
-        self._next = threading.Lock()
-        self._reader = 0
-        self._executor = ThreadPoolExecutor(1, "zmqraft answers")
 
-    def run(self, steps: Iterator[None]) -> None:
-        """Run each step when no thread is reading."""
-        is_done = False
-        while not is_done:
-            with self._next:
-                self._objects.acquire()
-            try:
-                is_done = next(steps, True) is True
-            finally:
-                self._objects.release()
+def _member_config(settings: Settings, limits: ObjectLimits | None) -> NodeConfig:
+    def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
+        return build_peer(settings, state_machine=lambda _: member, stopped=stopped)
 
-    def call_soon(self, function: Callable[[], None]) -> None:
-        """Call a function in a separate thread, between two steps."""
+    urls = settings.link_urls(dict(settings.peer_urls))
+    return NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits or ObjectLimits())
 
-        def call() -> None:
-            with self.reading():
-                function()
 
-        with contextlib.suppress(RuntimeError):  # the peer is closed
-            self._executor.submit(call)
+def _check_peers(peers: object) -> None:
+    if not isinstance(peers, Mapping) or not peers:
+        raise ConfigurationError(
+            f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
+        )
 
-    @contextlib.contextmanager
-    def reading(self) -> Iterator[None]:
-        """Keep commands from running."""
-        self.check_may_wait()
-        with self._next:
-            self._objects.acquire()
-        self._reader = threading.get_ident()
-        try:
-            yield
-        finally:
-            self._reader = 0
-            self._objects.release()
 
-    def check_may_wait(self) -> None:
-        """Raise RuntimeError if the thread would wait for itself."""
-        check_not_in_command()
-        if self._reader == threading.get_ident():
-            raise RuntimeError("inside `with peer.reading()`, no command can run; leave it first")
+class ReplicaChannel(Channel):
+    """Connects a node with the application: its objects, its calls and its callbacks.
+
+    If ``is_stepwise``, the objects only advance in the driver's thread. In an event loop, that is between two awaits.
+    """
+
+    def __init__(self, node: Node, *, is_stepwise: bool) -> None:
+        super().__init__(node.new_session())
+        self.node = node
+        self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
+        self.events = Emitter()
+        #: Called in the driver's thread after the objects have changed, or the node has stopped.
+        self.watchers: dict[Callable[[], None], None] = {}
+        self.process_id = os.getpid()
+        self._is_stepwise = is_stepwise
+        self._state = node.replica.state
+        self._route: Route | None = None
+        self._is_posted = self._is_open = False
+        self.session.applied = self.advance
+        self.view.adopt(node.catalog)
+
+    def open(self, driver: SessionDriver) -> None:
+        """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
+        self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
+        self.node.on_change = self._on_change
+        self.node.on_leader = lambda *leader: driver.post(lambda _: self.events.emit("leader", *leader))
 
     def close(self) -> None:
-        self._executor.shutdown()
+        """Fail the pending calls and stop the driver, after the node has stopped."""
+        if self._is_open:
+            self.driver.close()
+        for watcher in [*self.watchers]:
+            watcher()
+
+    def check(self) -> None:
+        super().check()
+        self.check_process()
+        if (error := self.node.error) is not None:
+            raise error
+        if self.view.pinned() is not None:
+            raise RuntimeError("inside `with peer.reading()`, the objects cannot change; leave the block first")
+
+    def check_process(self) -> None:
+        """Raise ClosedError in a process that was forked after the start."""
+        if self._is_open:
+            check_process(self.process_id, "peer")
+
+    def _store(self) -> Store:
+        return self.node.replica.state.store
+
+    def _stepwise_store(self) -> Store:
+        return self._state.store
+
+    def advance(self) -> Position:
+        """Let the objects show the latest state, and return its position. Call this in the driver's thread."""
+        self._state = self.node.replica.state
+        return self._state.position
+
+    def _on_change(self) -> None:
+        node = self.node
+        is_awaited = self._is_stepwise or self.session.is_waiting or self.watchers
+        if not self._is_posted and (is_awaited or node.route is not self._route or node.phase is not Phase.RUNNING):
+            self._is_posted = True
+            self.driver.post(self._update)
+
+    def _update(self, now: float) -> None:
+        self._is_posted = False
+        self._route = self.node.route
+        self.advance()
+        self.session.on_applied()
+        if (error := self.node.error) is not None:
+            self.session.close(error)
+        self.session.set_route(self._route, now)
+        for watcher in [*self.watchers]:
+            watcher()
 
 
-class PeerBase(Caller, ABC):
+class PeerBase(CallerBase):
     """Base class of the blocking and asyncio `Peer`."""
 
-    _runner_type: ClassVar[type[Runner]]
+    _is_stepwise: ClassVar[bool] = False
+    _channel: ReplicaChannel
 
     def __init__(
         self,
         me: str,
         peers: Mapping[str, str],
-        objects: Replicated | Iterable[Replicated] | Mapping[str, Replicated],
+        objects: Objects,
         *,
         data_dir: str | Path,
         secret: bytes | str | None = None,
@@ -171,40 +175,51 @@ class PeerBase(Caller, ABC):
         bind: str | None = None,
         pub: str | None = None,
         plain: Mapping[str, str] | None = None,
+        types: Iterable[type] = (),
+        limits: ObjectLimits | None = None,
         wait: bool = True,
-        timeout: float | None = DEADLINE_S,
+        timeout: float | None = TIMEOUT,
     ) -> None:
-        self._runner = self._runner_type()
-        secret = self._protect(secret, keys)
-        connect = embedded(me, peers, data_dir, secret, self._runner.keys, bind, pub, plain)
-        self._begin(Node(me, peers, objects, self._runner, secret=secret, connect=connect), wait, timeout)
+        options = client_options(secret, keys)
+        _check_peers(peers)
+        if plain is not None:
+            _check_peers(plain)
+        settings = Settings(
+            id=me,
+            peers=tuple(PeerAddress(peer_id, url, plain=(plain or {}).get(peer_id)) for peer_id, url in peers.items()),
+            secret=options.secret_bytes,
+            keys=cast("Keys | None", options.keys),
+            data=DataSettings(
+                data_dir, append_id_to_path=True, compact=CompactSettings(keep_files=0, keep_snapshots=0)
+            ),
+            router_bind=bind,
+            broadcast=BroadcastSettings(url=pub),
+        )
+        self._options = options
+        node = Node(_member_config(settings, limits), catalog_of(objects, types), RealPlatform(options))
+        self._attach(node, wait, timeout)
 
-    def _protect(self, secret: bytes | str | None, keys: str | Path | None) -> bytes | str:
-        """Use the keys for all connections. Return the secret."""
-        self._runner.keys = None if keys is None else Keys(keys)
-        return checked_secret(secret, keys)
-
-    def _begin(self, node: Node, wait: bool, timeout: float | None) -> None:
-        Caller.__init__(self, timeout)
+    def _attach(self, node: Node, wait: bool, timeout: float | None) -> None:
+        CallerBase.__init__(self, timeout)
         self._node = node
         self._wait = wait
+        self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise)
 
     @property
     def id(self) -> str:
         """The id of this peer."""
-        return self._node.replica.id
+        return self._node.id
 
     @property
     def ready(self) -> bool:
-        """Whether the peer has caught up with the cluster and knows the leader."""
-        return self._node.is_ready
+        """Whether the peer has caught up with the cluster, and is in contact with a leader."""
+        return self._channel.process_id == os.getpid() and self._node.is_ready
 
     def on(self, event: Literal["leader"], callback: Callable[[str | None, str], object]) -> None:
         """Register a callback for leader changes.
 
-        Register it before starting the peer to be notified of the first leader. The callback runs between commands, so
-        it may read the objects, but it must not block. It is called only in the voting peer, not in an `Observer` or in
-        additional worker processes.
+        Register it before starting the peer to be notified of the first leader. The callback may read the objects, but
+        it must not block. It is called only in the voting peer, not in an `Observer` or in standby worker processes.
 
         Args:
             event: Must be ``"leader"``.
@@ -218,89 +233,50 @@ class PeerBase(Caller, ABC):
             raise ValueError(f"there is no event {event!r}, only 'leader'")
         if iscoroutinefunction(callback):
             raise TypeError(f"{callback!r} must be a plain function; it can start a task")
-        self._node.events.on(event, callback)
+        self._channel.events.on(event, callback)
 
-    @abstractmethod
-    def _new_signal(self) -> Signal:
-        """Return a signal for the caller, who may not be in the thread of the objects."""
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager in which all reads of this thread see the same revision.
 
-    @abstractmethod
-    def _submit(self, data: bytes) -> Awaitable[bytes]:
-        """Write an entry to the log, and return its encoded result."""
+        It takes no lock, and delays no command. A method with `query` does this by itself, and coroutines have the same
+        guarantee between two awaits.
+        """
+        self._channel.check_process()
+        return self._channel.view.reading()
 
-    @abstractmethod
-    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
-        """Wait for the result of a future. Raises TimeoutError."""
+    def _path_of(self, target: object) -> str:
+        if not isinstance(target, Replicated) or source_of(target) is not self._channel.view:
+            raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
+        return path_of(target)
 
-    async def _apply(self, command: BoundCommand[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if self._tracer is not None and isinstance(command, BoundCommand):
-            with traced(self, self._tracer, f"{type(command.target).__name__}.{command.command.name}") as calls:
-                return await calls._apply(command, args, kwargs)
-        if not self._node.clock.is_set:
-            # This may take a while after a start with ``wait=False``.
-            self._node.check_usable()
-            try:
-                await self._result(self._node.started, self._timeout)
-            except TimeoutError:
-                raise RequestTimeoutError(f"{self.id} cannot serve yet: it has not heard from a leader") from None
-        result = await self._submit(self._node.encode(command, args, kwargs))
-        return self._node.decode(type(command.target), result)
+    def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+        if not isinstance(command, BoundCommand):
+            raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
+        Channel.check(self._channel)
+        definition = self._node.catalog.definitions[self._path_of(command.target).partition(".")[0]]
+        return self._call(Kind.COMMAND, command.name, definition.codec, command.method.bind(args, kwargs))
 
     async def _drop(self, name: str) -> None:
-        self._node.decode(Replicated, await self._submit(self._node.encode_drop(name)))
+        result = await self._request(Kind.COMMAND, DROP, name.encode())
+        if not result.startswith(RETURNED):
+            raise decode_refusal(result)
 
     async def _refresh(self) -> None:
-        self._node.check_usable()
-        reading = self._node.raft.read_index(timeout=self._timeout)
-        try:
-            await self._result(reading, self._timeout)
-        except RequestTimeoutError:
-            raise
-        except TimeoutError:
-            raise RequestTimeoutError(f"{self.id} has not applied the latest entries within the timeout") from None
-        self._node.check_usable()
+        await self._request(Kind.QUERY, "", b"")
 
     async def _changes(self, target: Replicated) -> AsyncGenerator[int]:
-        name, signal, seen = self._node.name_of(target), self._new_signal(), -1
-        with self._node.watching(signal.set):
+        path, channel, signal, seen = self._path_of(target), self._channel, self._new_signal(), -1
+        channel.watchers[signal.set] = None
+        try:
             while True:
-                if (index := self._node.changed_at(name)) == seen:
+                channel.check()
+                if (revision := channel.view.current().changed_at(path)) == seen:
                     await signal.wait()
                 else:
-                    seen = index
-                    yield index
-
-    async def _acquire(self, name: str, ttl: float) -> Lease:
-        """Wait for a lock."""
-        locks, now, changed = self._node.locks, self._node.now, self._new_signal()
-        seen, ends_at = None, -math.inf
-        with self._node.watching(changed.set):
-            while True:
-                self._node.check_usable()
-                if (held := locks.held.get(name)) != seen:
-                    seen, ends_at = held, -math.inf if held is None else now() + held[2]
-                if (began := now()) < ends_at:
-                    await changed.wait(ends_at)
-                    continue
-                with contextlib.suppress(RequestTimeoutError):
-                    ended = 0 if seen is None else seen[1]
-                    if (token := await self._apply(locks.acquire, (name, ttl, ended), {})) is not None:
-                        return Lease(name, token, end_of(began, ttl), now)
-
-    async def _renew(self, lease: Lease, ttl: float, pause: Callable[[float], Awaitable[bool | None]]) -> None:
-        """Renew a lease until it is lost, or until ``pause`` returns True. That waits for a number of seconds."""
-        while lease.is_held and not await pause(min(ttl / 3, lease.remaining)):
-            began = self._node.now()
-            with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(timeout=lease.remaining)
-                is_held = await calls._apply(self._node.locks.renew, (lease.name, lease.token, ttl), {})
-                lease.ends_at = end_of(began, ttl) if is_held else began
-
-    async def _release(self, lease: Lease) -> None:
-        if lease.is_held:
-            with contextlib.suppress(RequestError, CommandError):
-                calls = self.options(timeout=lease.remaining)
-                await calls._apply(self._node.locks.release, (lease.name, lease.token), {})
+                    seen = revision
+                    yield revision
+        finally:
+            del channel.watchers[signal.set]
 
 
 class ObserverBase(PeerBase):
@@ -309,20 +285,22 @@ class ObserverBase(PeerBase):
     def __init__(
         self,
         peers: Mapping[str, str],
-        objects: Replicated | Iterable[Replicated] | Mapping[str, Replicated],
+        objects: Objects,
         *,
         secret: bytes | str | None = None,
         keys: str | Path | None = None,
+        types: Iterable[type] = (),
         wait: bool = True,
-        timeout: float | None = DEADLINE_S,
+        timeout: float | None = TIMEOUT,
     ) -> None:
-        self._runner = self._runner_type()
-        secret = self._protect(secret, keys)
-        node = Node("observer", peers, objects, self._runner, secret=secret, connect=Observation, is_member=False)
-        self._begin(node, wait, timeout)
+        self._options = options = client_options(secret, keys)
+        _check_peers(peers)
+        urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
+        config = NodeConfig("observer", urls, options.secret_bytes)
+        self._attach(Node(config, catalog_of(objects, types), RealPlatform(options)), wait, timeout)
 
 
-class Peer(PeerBase):
+class Peer(PeerBase, BlockingCaller):
     """A cluster member that replicates Python objects.
 
     Start one peer per machine, each with the same ``peers`` and objects of the same classes. Modify the objects with
@@ -335,7 +313,8 @@ class Peer(PeerBase):
             peer.apply(counter.add, 5)
             print(counter.total)
 
-    Local reads may lag behind writes made through other peers; call `refresh` first for a linearizable read. All
+    Local reads may lag behind writes made through other peers; call `refresh` first for a linearizable read. Several
+    processes on one host may start with the same arguments: one votes, and the others stand by to take over. All
     methods are thread-safe. For asyncio, use `zmqraft.asyncio.Peer`.
 
     Args:
@@ -343,7 +322,7 @@ class Peer(PeerBase):
         peers: The initial members, as a mapping from id to ``host:port``. With ``keys``, each address ends with that
             peer's public key: ``host:port?key=...``.
         objects: The objects to replicate: one, an iterable, or a mapping from name to object. The default name is the
-            class name.
+            class name. From now on, they are read-only views of the replicated state.
         data_dir: The parent of the data directory. The peer stores its data in the subdirectory named ``me``.
         secret: A string that all members and clients share. It separates clusters, but provides no security. Required
             unless ``keys`` is given.
@@ -352,6 +331,8 @@ class Peer(PeerBase):
         bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
         pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
         plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
+        types: Value classes to support in addition to those in the annotations and the module of an object.
+        limits: Time and size limits. Defaults to ``ObjectLimits()``.
         wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
@@ -360,9 +341,6 @@ class Peer(PeerBase):
         TypeError: Neither ``secret`` nor ``keys`` is given, or an object cannot be replicated.
         ValueError: Another argument is invalid.
     """
-
-    _runner_type = _Threads
-    _runner: _Threads
 
     def start(self) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`.
@@ -373,16 +351,25 @@ class Peer(PeerBase):
         Raises:
             ConfigurationError: An address or the data directory cannot be used.
             StorageError: The stored data cannot be used.
+            ClosedError: The peer was already started or closed.
         """
-        self._node.check_new()
-        atexit.register(self._node.close)
+        self._node.claim_start()
+        atexit.register(self.close)
         try:
+            self._channel.open(IoThread(self._channel.session, self._options))
             self._node.start()
             if self._wait:
                 self._node.started.result()
         except BaseException:
             self.close()
             raise
+
+    def close(self) -> None:
+        """Stop the peer. Pending calls fail with `~zmqraft.errors.ClosedError`. Idempotent."""
+        atexit.unregister(self.close)
+        if self._channel.process_id == os.getpid():
+            self._node.close()
+            self._channel.close()
 
     def __enter__(self) -> Self:
         self.start()
@@ -391,21 +378,11 @@ class Peer(PeerBase):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _new_signal(self) -> Signal:
-        return ThreadSignal(self._runner.check_may_wait)
-
-    def close(self) -> None:
-        """Stop the peer. Idempotent."""
-        self._node.close()
-        if not self._node.is_elsewhere:
-            self._runner.close()
-        atexit.unregister(self._node.close)
-
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on every peer: ``peer.apply(counter.add, 5)``.
+        """Run a command on the leader, as a transaction: ``peer.apply(counter.add, 5)``.
 
-        When this returns, a majority of the peers have stored the command, and the local object reflects it. An
-        exception raised by the command is re-raised here.
+        When this returns, a majority of the peers have stored the effects, and the local objects reflect them. An
+        exception raised by the command is re-raised here, and means that nothing was changed.
 
         Args:
             command: A `command` method of one of this peer's objects.
@@ -413,39 +390,28 @@ class Peer(PeerBase):
             **kwargs: Keyword arguments for the method.
 
         Returns:
-            The command's result.
+            A copy of the command's result.
 
         Raises:
-            OutcomeUnknownError: The timeout expired, and the command may still take effect. Retry with the error's
-                ``request_id``.
-            RequestTimeoutError: The timeout expired before the command was sent.
-            CommandError: The command raised an exception whose class this process does not have, or not all members
-                support the command yet.
-            ReplicaFailedError: This peer's objects are unusable.
-            ClosedError: The peer is closed.
+            OutcomeUnknownError: The timeout expired, and the command may or may not take effect.
+            RequestTimeoutError: The timeout expired before the command was run.
+            CommandError: The leader refused or aborted the command, or this process lacks the class of its exception.
+            ClosedError: The peer is closed. A pending command may or may not take effect.
+            PeerFailedError: The peer has stopped because of an error.
         """
         return cast(_R, run(self._apply(command, args, kwargs)))
-
-    async def _result(self, future: Future[_T], timeout: float | None = None) -> _T:
-        self._runner.check_may_wait()
-        return future.result(timeout)
-
-    async def _submit(self, data: bytes) -> bytes:
-        self._runner.check_may_wait()
-        result: Future[bytes] = Future()
-        self._node.submit(data, self._request_id or new_request_id(), self._timeout, result)
-        return result.result()
 
     def drop(self, name: str) -> None:
         """Delete the stored state of an object that has been removed from the application.
 
-        Until it is dropped, the state stays in snapshots. This can raise the same errors as `apply`.
+        This can raise the same errors as `apply`.
 
         Args:
             name: The name of the object. By default, that is its class name.
 
         Raises:
-            CommandError: A peer still has the object.
+            CommandError: A member still has the object, or it is not stored.
+            AccessDeniedError: This is an observer whose key lacks the role ``admin``.
         """
         run(self._drop(name))
 
@@ -456,61 +422,19 @@ class Peer(PeerBase):
 
         Raises:
             RequestTimeoutError: The peer did not catch up with a leader within the timeout.
-            ReplicaFailedError: This peer's objects are unusable.
             ClosedError: The peer is closed.
         """
         run(self._refresh())
 
-    @contextlib.contextmanager
-    def lock(self, name: str, *, ttl: float = 5.0) -> Iterator[Lease]:
-        """Acquire a distributed lock for the duration of a block: ``with peer.lock("report") as lease:``.
-
-        This waits until the lock is free. The lease is renewed in the background. If renewal fails for ``ttl`` seconds,
-        for example during a network partition, another process may acquire the lock. The block is not interrupted, so
-        call `Lease.check` before each step of a long task.
-
-        Args:
-            name: The name of the lock.
-            ttl: The duration of the lease, in seconds.
-
-        Yields:
-            The lease, which carries a fencing token.
-
-        Raises:
-            LeaseLostError: The lease had expired by the end of the block.
-        """
-        lease, ended = run(self._acquire(name, ttl)), threading.Event()
-
-        async def pause(seconds: float) -> bool:
-            return ended.wait(seconds)
-
-        renewing = self._runner.start(f"zmqraft {self.id} renews", self._renew(lease, ttl, pause))
-        try:
-            yield lease
-            lease.check()
-        finally:
-            ended.set()
-            renewing.join()
-            run(self._release(lease))
-
-    def reading(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that pauses commands, so that several reads are consistent. Keep the block short."""
-        self._node.check_process()
-        return self._runner.reading()
-
     def changes(self, target: Replicated) -> Iterator[int]:
-        """Iterate over the changes of an object.
-
-        Changes that happen while the caller is busy are coalesced. Every command counts as a change, even if it
-        modifies nothing, so a loop that applies a command on each iteration never becomes idle.
+        """Iterate over the changes of an object. Changes that happen while the caller is busy are coalesced.
 
         Args:
             target: One of this peer's objects.
 
         Returns:
-            An iterator that yields the log index of the object's last command, once immediately and then after each
-            change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
-            `~zmqraft.errors.ReplicaFailedError` if its objects become unusable.
+            An iterator that yields the revision of the last write to the object, once immediately and then after each
+            change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
         """
         return iterate(self._changes(target).__anext__)
 
@@ -519,7 +443,7 @@ class Observer(ObserverBase, Peer):
     """A non-voting, in-memory replica with the same interface as `Peer`.
 
     An observer reads locally and writes through the leader. Any number of observers can join and leave without a
-    membership change, and they do not affect commit latency::
+    membership change, and a commit never waits for them::
 
         counter = Counter()
         with Observer(PEERS, counter, secret="demo") as observer:
@@ -531,6 +455,7 @@ class Observer(ObserverBase, Peer):
         objects: The objects to replicate, as for `Peer`.
         secret: The cluster secret. Required unless ``keys`` is given.
         keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
+        types: Value classes to support in addition to those in the annotations and the module of an object.
         wait: Whether `start` waits until the observer has caught up.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
@@ -540,25 +465,15 @@ class Observer(ObserverBase, Peer):
     """
 
 
-def host(settings: Settings, objects: Iterable[Replicated], *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
-    """Return a node that only hosts ``objects``, and its peer. Start and close the node, not the peer.
+def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
+    """Return a node that only hosts ``objects``, and its peer.
 
-    ``stopped`` and the exceptions are those of `build_peer`.
+    Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
     """
     compact = settings.data.compact
     if compact.keep_files is None:
         # The log is compacted even without settings, so old files must not stay forever.
         settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
-    runner = _Threads()
-    runner.keys = settings.keys
-    node = Node(
-        settings.id,
-        {peer.id: peer.url for peer in settings.peers},
-        objects,
-        runner,
-        secret=settings.secret,
-        connect=lambda _: peer,
-    )
-    peer = build_peer(settings, state_machine=lambda _: Machine(node), stopped=stopped)
-    node.link_urls = peer.settings.link_urls
-    return node, peer
+    options = ClientOptions(secret=settings.secret, keys=settings.keys, context=PrivateContext.instance())
+    node = Node(_member_config(settings, None), catalog_of(objects), RealPlatform(options))
+    return node, cast(ZmqRaft, node.open_peer(stopped))

@@ -105,6 +105,10 @@ class Driver(ABC):
         with contextlib.suppress(ClosedError):
             self.call(command)
 
+    def post(self, command: Command) -> None:
+        """Like `call_if_open`, but from any thread, and never immediately."""
+        self.call_if_open(command)
+
     def call_from_finalizer(self, command: Command) -> None:
         """Like `call_if_open`, but safe in ``__del__``, which may run in any thread."""
         self.call_if_open(command)

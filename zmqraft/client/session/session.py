@@ -418,10 +418,7 @@ class ClientSession:
                 self._deadlines.add(request, deadline)
                 continue
             self._record_missing_reply(request)
-            problem = self.problem
-            if problem is None and self._phase in (_Phase.PROBING, _Phase.PAUSED):
-                problem = self._peers.explain()
-            problem = problem or self.diagnose()
+            problem = self.explain()
             reason = "" if problem is None else f" ({problem})"
             self._remove(request)
             for single in request.unbatch():
@@ -436,6 +433,11 @@ class ClientSession:
         elif now >= self._phase_deadline:
             self._has_probe_timed_out |= self._phase is _Phase.PROBING
             self._end_phase(now)
+
+    def explain(self) -> str | None:
+        """Return the likely reason why requests get no response, if known."""
+        is_searching = self._phase in (_Phase.PROBING, _Phase.PAUSED)
+        return self.problem or (self._peers.explain() if is_searching else None) or self.diagnose()
 
     def _extended_deadline(self, request: Request) -> float:
         """Return the deadline of a request, extended for link activity if it comes from an `IdleTimeout`."""

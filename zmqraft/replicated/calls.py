@@ -1,0 +1,182 @@
+"""What `Peer`, `Observer` and `Client` share: call options, and the way into a `CallSession`.
+
+Code that waits is written once, as coroutines. Those of the blocking classes never suspend; see
+`zmqraft.client.io.waiting`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol, Self
+
+from zmqraft.client.arguments import ClientOptions, deadline_after
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.io_thread import IoThread, ThreadSignal
+from zmqraft.errors import shown
+from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_result
+from zmqraft.replicated.node.node import SessionDriver
+from zmqraft.replicated.node.requests import Call, CallSession, Kind
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.objects import running
+from zmqraft.replicated.store.transaction import SIZE_MAX
+from zmqraft.server.runtime.local_updates import PrivateContext
+
+#: The default time limit of a call, in seconds.
+TIMEOUT: Final = 10.0
+
+
+class Tracer(Protocol):
+    """The part of an OpenTelemetry tracer that records spans."""
+
+    def start_as_current_span(self, name: str, /) -> contextlib.AbstractContextManager[object]:
+        """Return a context manager for a span."""
+
+
+def client_options(secret: bytes | str | None, keys: str | Path | None) -> ClientOptions:
+    """Return the options for connections to a cluster. Raises TypeError or ConfigurationError."""
+    if secret is None and keys is None:
+        raise TypeError("pass keys (the path of a key file; see `zmqraft keys new --help`) or a secret")
+    return ClientOptions(secret=b"" if secret is None else secret, keys=keys, context=PrivateContext.instance())
+
+
+def value_types(types: object) -> list[type]:
+    """Validate the argument ``types``. Raises TypeError."""
+    classes: list[Any] = [*types] if isinstance(types, Iterable) else [None]
+    if not all(isinstance(each, type) for each in classes):
+        raise TypeError(f"types must be a list of classes, not {shown(types)}")
+    return classes
+
+
+class Channel:
+    """A session and its driver, which all results of `CallerBase.options` share."""
+
+    #: Set when the client is created, or the peer is started.
+    driver: SessionDriver
+
+    def __init__(self, session: CallSession) -> None:
+        self.session = session
+
+    def check(self) -> None:
+        """Raise an exception if the caller must not make a call now."""
+        if running.source is not None:
+            raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
+
+
+class CallerBase(ABC):
+    """Base class of everything that calls replicated objects."""
+
+    _channel: Channel
+
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout = deadline_after(timeout, 0.0)
+        self._key: bytes | None = None
+        self._tracer: Tracer | None = None
+
+    def options(
+        self, *, timeout: float | None = None, idempotency_key: str | None = None, tracer: Tracer | None = None
+    ) -> Self:
+        """Return a handle with different call options: ``peer.options(timeout=3).apply(...)``.
+
+        Options accumulate: None keeps the current value.
+
+        Args:
+            timeout: The time limit of each call in seconds.
+            idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
+                the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
+                raises `~zmqraft.errors.IdempotencyKeyError`.
+            tracer: An OpenTelemetry tracer, which records a span for each command and query.
+
+        Raises:
+            TypeError: The idempotency key is not a string.
+            ConfigurationError: The timeout is not a positive number.
+        """
+        other = copy.copy(self)
+        if timeout is not None:
+            other._timeout = deadline_after(timeout, 0.0)
+        if idempotency_key is not None:
+            if not isinstance(idempotency_key, str):
+                raise TypeError(f"idempotency_key must be a string, not {shown(idempotency_key)}")
+            other._key = hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
+        other._tracer = tracer or self._tracer
+        return other
+
+    @abstractmethod
+    def _send(self, call: Call) -> Awaitable[Any]:
+        """Submit a call to the session, and return its result."""
+
+    @abstractmethod
+    def _new_signal(self) -> Signal:
+        """Return a signal that the caller can wait for, and any thread can set."""
+
+    def _request(self, kind: Kind, name: str, arguments: bytes, key: bytes | None = None) -> Awaitable[Any]:
+        channel = self._channel
+        channel.check()
+        return self._send(Call(kind, name, arguments, key, channel.driver.now() + self._timeout))
+
+    async def _call(self, kind: Kind, name: str, codec: Codec, arguments: dict[str, Any]) -> Any:
+        """Run a command or query."""
+        try:
+            data = codec.encode(arguments)
+        except (TypeError, ValueError) as error:
+            raise (TypeError if isinstance(error, TypeError) else ValueError)(f"arguments of {name}: {error}") from None
+        key, size_max = (self._key, SIZE_MAX) if kind is Kind.COMMAND else (None, QUERY_SIZE_MAX)
+        if len(data) > size_max:
+            raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
+        if self._tracer is None:
+            return decode_result(codec, await self._request(kind, name, data, key))
+        with self._tracer.start_as_current_span(f"zmqraft {name}"):
+            return decode_result(codec, await self._request(kind, name, data, key))
+
+
+class _Waiter:
+    """The `Sink` of a blocking call."""
+
+    __slots__ = ("error", "is_done", "lock", "result")
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.error: BaseException | None = None
+        self.lock = threading.Lock()
+        self.lock.acquire()
+
+    def done(self) -> bool:
+        return self.is_done
+
+    def set_result(self, result: Any, /) -> None:
+        self.result, self.is_done = result, True
+        self.lock.release()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self.error = exception
+        self.set_result(None)
+
+
+class BlockingCaller(CallerBase):
+    """Waits for calls by blocking the thread. The session runs in an `IoThread`."""
+
+    async def _send(self, call: Call) -> Any:
+        channel, waiter = self._channel, _Waiter()
+        self._check_can_wait()
+        call.sink = waiter
+        channel.driver.call(partial(channel.session.submit, call))
+        try:
+            waiter.lock.acquire()
+        finally:
+            waiter.is_done = True
+        if waiter.error is not None:
+            raise waiter.error
+        return waiter.result
+
+    def _new_signal(self) -> Signal:
+        return ThreadSignal(self._check_can_wait)
+
+    def _check_can_wait(self) -> None:
+        if isinstance(driver := self._channel.driver, IoThread) and not driver.can_wait():
+            raise RuntimeError("a callback must not wait for the cluster; hand the work to another thread")

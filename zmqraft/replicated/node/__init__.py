@@ -1,0 +1,1 @@
+"""The sans-I/O parts that connect replicated objects to a cluster. See docs/design.md, "Transactions"."""

@@ -1,0 +1,77 @@
+"""The two clocks that a leader stamps on its entries.
+
+The *cluster time* is `Replicated.now`. It advances with the leader's monotonic clock, and is corrected only as far as
+the wall clocks of a majority agree. So one wrong clock can neither advance nor delay it.
+
+The *uptime* advances only while there is a leader, and ignores wall clocks. It never runs faster than real time, so a
+lease that expires by it lasts at least as long as its holder assumes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from zmqraft.replicated.store.records import Store
+
+#: Seconds between a member's reports of its wall clock.
+REPORT_INTERVAL: Final = 5.0
+#: The most seconds between two readings that count as uptime. During a longer stall, nobody could renew a lease.
+UPTIME_STEP_MAX: Final = 0.5
+
+_REPORT_TTL: Final = 2.5 * REPORT_INTERVAL
+#: A new leader trusts its own clock at once if it is at most this many seconds after the last entry.
+_TOLERANCE: Final = 1.0
+#: Otherwise it waits this many seconds for the reports of a majority.
+_WAIT_MAX: Final = 2.0
+#: The rate of the cluster time while the clocks of a majority are behind it.
+_SLOW_RATE: Final = 0.9
+
+
+class LeaderClock:
+    """The clocks of one term. Times are in seconds, and ``now`` is monotonic.
+
+    One thread may call `read`, and another one the other methods.
+    """
+
+    def __init__(self, store: Store, now: float) -> None:
+        self._time_us, self._uptime_us = store.time_us, store.uptime_us
+        self._read_at = self.started_at = now
+        self._is_set = False
+        # By member id: when its report arrived, and its wall clock then. Replaced instead of modified.
+        self._reports: dict[str, tuple[float, int]] = {}
+
+    def report(self, member_id: str, wall_us: int, now: float) -> None:
+        """Record the wall clock of another member."""
+        self._reports = self._reports | {member_id: (now, wall_us)}
+
+    def forget(self, member_id: str) -> None:
+        """Treat a member as unreachable until its next report."""
+        self._reports = {key: report for key, report in self._reports.items() if key != member_id}
+
+    def reachable(self, members: Collection[str], now: float) -> dict[str, int]:
+        """Return the other members that have reported recently, with their current wall clocks in microseconds."""
+        return {
+            member_id: wall_us + int((now - reported_at) * 1e6)
+            for member_id, (reported_at, wall_us) in self._reports.items()
+            if member_id in members and now < reported_at + _REPORT_TTL
+        }
+
+    def read(self, members: Collection[str], now: float, wall_seconds: float) -> tuple[int, int] | None:
+        """Return the cluster time and the uptime in microseconds, or None while the time is unknown."""
+        wall_us, majority = int(wall_seconds * 1e6), len(members) // 2 + 1
+        clocks = sorted([wall_us, *self.reachable(members, now).values()])
+        elapsed_us = max(int((now - self._read_at) * 1e6), 0)
+        time_us = self._time_us + elapsed_us
+        if len(clocks) >= majority:
+            if time_us > clocks[majority - 1]:
+                time_us = max(clocks[majority - 1], self._time_us + int(elapsed_us * _SLOW_RATE))
+            time_us = max(time_us, clocks[-majority])
+        elif not self._is_set:
+            if abs(wall_us - self._time_us) <= _TOLERANCE * 1e6:
+                time_us = max(self._time_us, wall_us)
+            elif now < self.started_at + _WAIT_MAX or not self._time_us:
+                return None
+        self._is_set, self._read_at, self._time_us = True, now, time_us
+        self._uptime_us += min(elapsed_us, int(UPTIME_STEP_MAX * 1e6))
+        return self._time_us, self._uptime_us

@@ -1,0 +1,407 @@
+"""The leader's executor: runs commands, timers and migrations one at a time, and turns their effects into entries.
+
+It works on *speculative* state, which is ahead of the log. Each round ends with a `Proposal`: one entry, and the
+responses that may be sent once that entry is committed. Even an error or an unchanged result waits for the commit,
+because it may rest on speculative state. If the log refuses a proposal, the leader discards the whole executor.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError, shown
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.node import manifests, migration, sessions
+from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
+from zmqraft.replicated.node.invoker import Invoker, Outcome
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.messages import (
+    BATCH_SIZE,
+    DROP,
+    POSTPONED,
+    RETURNED,
+    SESSION_ID_SIZE,
+    SKIPPED,
+    Announce,
+    Commands,
+    Operation,
+    Status,
+    refusal,
+)
+from zmqraft.replicated.node.worker import Steps
+from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store.catalog import Catalog, Target
+from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
+from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
+from zmqraft.replicated.store.transaction import Context, Transaction
+
+logger = logging.getLogger(__name__)
+
+#: An entry takes no more batches once it has this many bytes, or has taken this many seconds.
+_ENTRY_SIZE: Final = 256 * 1024
+_ENTRY_SECONDS: Final = 0.005
+#: Seconds after which the rest of a batch, or of the due timers, must let others go first.
+_SLICE_SECONDS: Final = 0.05
+#: The number of timers, leases or idempotency keys that one round handles.
+_CHUNK: Final = 256
+#: The executor pauses while its uncommitted entries exceed this many bytes. Each one counts as at least the minimum.
+_UNCOMMITTED_SIZE_MAX: Final = 16 * 1024 * 1024
+_ENTRY_SIZE_MIN: Final = 64 * 1024
+#: The range of seconds between entries while there are leases. A new leader can only resume from a committed uptime, so
+#: the interval starts short. Otherwise, frequent elections would keep leases alive.
+_TICK_MIN, _TICK_MAX = 0.05, 1.0
+#: Seconds between sweeps for expired sessions and idempotency keys.
+_SWEEP_INTERVAL: Final = 60.0
+_ENTRY_ID_SIZE: Final = 8
+#: The caller of timers and migrations.
+_CLUSTER: Final = Caller("", "", KeyRole.PEER)
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """What the leader's parts need from their member. Times are in seconds."""
+
+    peer_id: str
+    catalog: Catalog
+    manifest: bytes
+    limits: ObjectLimits
+    invoker: Invoker
+    random: Random
+    now: Callable[[], float]
+    wall_seconds: Callable[[], float]
+    #: The size limit of a log entry, in bytes.
+    entry_size_max: int
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A request that awaits its response."""
+
+    operation: Operation
+    caller: Caller
+    #: The routing id and message id, or None for a request from this process.
+    route: tuple[bytes, bytes] | None
+    reply: Callable[[bytes], None]
+    size: int
+
+
+class Proposal(NamedTuple):
+    """The output of one round."""
+
+    payloads: list[bytes]
+    store: Store
+    responses: list[tuple[Request, Status, Any]]
+    #: The member that should take over, because it can run a call that this code cannot.
+    successor: str | None
+
+    @property
+    def cost(self) -> int:
+        """The bytes that count toward the limit of uncommitted entries."""
+        return max(sum(map(len, self.payloads)), _ENTRY_SIZE_MIN)
+
+
+def missing_method(services: Services, name: str, kind: str) -> str:
+    """Explain that the leader's code lacks a command or query."""
+    root = name.partition(".")[0]
+    lacking = f"{kind} {shown(name)}" if root in services.catalog.definitions else f"object {shown(root)}"
+    return f"the code of the leader, {services.peer_id}, has no {lacking}"
+
+
+class Executor:
+    """Continues from ``store``, which must be the state after the last entry in the leader's log.
+
+    Run `steps` on a `Worker`. Another thread may append to ``inbox`` and assign ``members`` and ``committed_cost``, and
+    must then wake the worker. ``propose`` is called in the worker's thread.
+    """
+
+    def __init__(
+        self, services: Services, term: int, store: Store, clock: LeaderClock, propose: Callable[[Proposal], None]
+    ) -> None:
+        self.inbox: deque[Request] = deque()
+        #: The ids of the members.
+        self.members: Sequence[str] = (services.peer_id,)
+        #: The total `Proposal.cost` of the committed proposals.
+        self.committed_cost = 0
+        #: Whether the executor may be waiting for a commit.
+        self.is_paused = False
+        #: By object, why its migration has failed.
+        self.failures: dict[str, str] = {}
+        self._services = services
+        self._term = term
+        self._clock = clock
+        self._propose = propose
+        self._proposed_cost = 0
+        # The state after the last proposal, and the changes of the current round.
+        self._store = store
+        self._spaces, self._revision = store.spaces, store.revision
+        self._time_us, self._uptime_us = store.time_us, store.uptime_us
+        self._records: list[bytes] = []
+        self._size = 0
+        self._responses: list[tuple[Request, Status, Any]] = []
+        self._successor: str | None = None
+        # By object: its migration, and the next step.
+        self._migrations: dict[str, tuple[Iterator[migration.Step], migration.Step]] = {}
+        self._ages: dict[str, Age] = {}
+        self._reviewed_members: Sequence[str] | None = None
+        self._reported_timers: set[str] = set()
+        self._sweep_at = self._tick_at = -math.inf
+
+    def steps(self) -> Steps[None]:
+        """Run forever."""
+        services = self._services
+        while True:
+            now = services.now()
+            # Set first, so that the other thread either sees the flag or has already reported its commit.
+            self.is_paused = True
+            if self._proposed_cost - self.committed_cost > _UNCOMMITTED_SIZE_MAX:
+                yield math.inf
+                continue
+            self.is_paused = False
+            if (times := self._clock.read(self.members, now, services.wall_seconds())) is None:
+                yield now + _TICK_MIN
+            else:
+                self._time_us, self._uptime_us = times
+                yield from self._round(now)
+                if not self.inbox and not self._migrations:
+                    yield self._idle_until(now)
+
+    def _round(self, now: float) -> Steps[None]:
+        services = self._services
+        if self._reviewed_members is None:
+            self._announce(services.peer_id, services.manifest)
+        yield from self._migrate()
+        while self.inbox:
+            request = self.inbox.popleft()
+            self._responses.append((request, *(yield from self._handle(request))))
+            if self._size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
+                break
+        yield from self._run_timers()
+        if now >= self._sweep_at:
+            writes = WriteSet(self._spaces)
+            if sessions.expire(writes, self._time_us, services.limits, _CHUNK):
+                self._sweep_at = now + min(_SWEEP_INTERVAL, services.limits.idempotency_ttl)
+            self._keep(writes)
+        if self._records or self._responses or (now >= self._tick_at and self._space(timers.LEASES).length):
+            self._seal()
+            self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
+
+    def _idle_until(self, now: float) -> float:
+        deadline = min(self._sweep_at, now + (timers.next_due_us(self._space(timers.SCHEDULE)) - self._time_us) / 1e6)
+        if (expiry := self._space(timers.EXPIRY)).length:
+            expires_at = now + (timers.next_due_us(expiry) - self._uptime_us) / 1e6
+            deadline = min(deadline, expires_at, self._tick_at, now + UPTIME_STEP_MAX / 2)
+        # The clocks count whole microseconds, so a shorter wait might not advance them.
+        return deadline + 1e-5
+
+    # --- the speculative state ----------------------------------------------------------------------------------------
+
+    def _space(self, name: str) -> Space:
+        return self._spaces.get(name, EMPTY)
+
+    def _context(self, caller: Caller, *, is_upgrade: bool = False) -> Context:
+        times, is_admin = (self._time_us, self._uptime_us), caller.role >= KeyRole.ADMIN
+        return Context(self._revision + 1, *times, caller.key, caller.name, is_admin, is_upgrade)
+
+    def _commit(self, writes: WriteSet, record: bytes | None) -> None:
+        self._spaces, self._revision = writes.spaces, writes.revision or self._revision
+        if record is not None:
+            self._records.append(record)
+            self._size += len(record)
+
+    def _keep(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
+        """Commit the library's own writes."""
+        if writes.writes:
+            self._commit(writes, msgpack.packb((writes.revision, caller, name, writes.writes)))
+
+    def _seal(self) -> None:
+        previous, entry_id = self._store, self._services.random.randbytes(_ENTRY_ID_SIZE)
+        store = Store(
+            self._spaces, previous.origin or entry_id, entry_id, self._revision, self._time_us, self._uptime_us
+        )
+        payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
+        proposal = Proposal(payloads, store, self._responses, self._successor)
+        self._store, self._records, self._size, self._responses, self._successor = store, [], 0, [], None
+        self._proposed_cost += proposal.cost
+        self._propose(proposal)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def _handle(self, request: Request) -> Steps[tuple[Status, Any]]:
+        operation, owner = request.operation, request.caller.key
+        if isinstance(operation, Announce):
+            self._announce(operation.member_id, operation.manifest)
+            # The member reports ready after the response, and its application may then expect the upgraded data.
+            yield from self._migrate()
+            return Status.OK, None
+        if not isinstance(operation, Commands):
+            session_id = self._services.random.randbytes(SESSION_ID_SIZE)
+            self._write_session(session_id, sessions.Session(owner))
+            return Status.OK, session_id
+        session = sessions.read_session(self._space(sessions.SESSIONS), operation.session_id)
+        # A lower number is a delayed copy of a batch whose response nobody awaits.
+        if session is None or session.owner != owner or operation.number < session.number:
+            return Status.SESSION_EXPIRED, None
+        if operation.number == session.number:
+            return Status.OK, session.results
+        results = yield from self._run_batch(operation, request.caller)
+        self._write_session(operation.session_id, sessions.Session(owner, operation.number, results))
+        return Status.OK, results
+
+    def _write_session(self, session_id: bytes, session: sessions.Session) -> None:
+        writes = WriteSet(self._spaces)
+        sessions.write_session(writes, session_id, session, self._time_us, self._services.limits)
+        self._keep(writes)
+
+    def _run_batch(self, batch: Commands, caller: Caller) -> Steps[list[bytes]]:
+        results: list[bytes] = []
+        now = self._services.now
+        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
+        for name, key, arguments in batch.calls:
+            if results and (self._size >= capacity or now() >= deadline):
+                break
+            results.append(result := (yield from self._call(name, key, arguments, caller)))
+            capacity -= len(result)
+        return results + [SKIPPED] * (len(batch.calls) - len(results))
+
+    def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller) -> Steps[bytes]:
+        if key is not None:
+            try:
+                result = sessions.recall(self._space(sessions.KEYS), key, name, arguments, self._services.limits)
+            except IdempotencyKeyError as error:
+                return refusal(error)
+            if result is not None:
+                return result
+        if name == DROP:
+            return self._drop(arguments.decode(errors="replace"), caller)
+        outcome = yield from self._run_command(name, arguments, caller, None)
+        if key is not None and outcome.error is None:
+            writes = WriteSet(self._spaces)
+            sessions.remember(writes, key, name, arguments, outcome.result, self._time_us)
+            self._keep(writes)
+        return outcome.result
+
+    def _run_command(self, name: str, arguments: bytes, caller: Caller, timer_id: int | None) -> Steps[Outcome]:
+        target = self._services.catalog.commands.get(name)
+        if (obstacle := self._obstacle(name, target)) is not None:
+            return obstacle
+        assert target is not None
+        definition, path, function = target
+
+        def run(transaction: Transaction) -> Any:
+            if timer_id is not None:
+                transaction.cancel_timer(timer_id)
+            return function(transaction.draft(path), **transaction.scope.decode(arguments))
+
+        transaction = Transaction(definition, self._spaces, self._context(caller))
+        outcome = yield from self._services.invoker.transact(name, transaction, run)
+        if outcome.error is None:
+            self._commit(transaction, outcome.record)
+        return outcome
+
+    def _obstacle(self, name: str, target: Target | None) -> Outcome | None:
+        """Return the outcome of a command that this code must not run now, or None if it may."""
+        services, root = self._services, name.partition(".")[0]
+        is_temporary = False
+        if target is None:
+            reason = missing_method(services, name, "command")
+        elif self._ages[root] is Age.OLDER:
+            reason = f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
+        elif root in self._migrations and self._migrations[root][1].is_blocking:
+            return Outcome(POSTPONED + (reason := f"{root} is being migrated").encode(), reason)
+        elif self._ages[root] is Age.SAME:
+            return None
+        elif root in self.failures:
+            reason = self.failures[root]
+        else:
+            lagging = migration.lagging_members(target.definition, self._spaces, self.members)
+            reason, is_temporary = f"the upgrade of {root} waits for the new code on {', '.join(lagging)}", True
+        reachable = self._clock.reachable(self.members, services.now())
+        if (successor := manifests.successor(self._spaces, name, services.peer_id, reachable)) is not None:
+            self._successor, is_temporary = successor, True
+        if is_temporary:
+            return Outcome(POSTPONED + reason.encode(), reason)
+        return Outcome(refusal(CommandError(f"the call was not run: {reason}")), reason)
+
+    def _drop(self, name: str, caller: Caller) -> bytes:
+        if caller.role < KeyRole.ADMIN:
+            return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to drop an object"))
+        if self._space(SCHEMAS).get(name.encode()) is None:
+            return refusal(CommandError(f"there is no stored object {shown(name)}"))
+        if users := [each for each in self.members if manifests.interface_of(self._spaces, each, name) is not None]:
+            return refusal(CommandError(f"{name} cannot be dropped: the code of {', '.join(users)} still has it"))
+        writes = WriteSet(self._spaces, self._revision + 1)
+        writes.drop(name)
+        writes.put(SCHEMAS, name.encode(), None)
+        timers.remove_timers_of(writes, name)
+        self._keep(writes, caller.name, DROP)
+        return RETURNED
+
+    # --- timers and migrations ----------------------------------------------------------------------------------------
+
+    def _run_timers(self) -> Steps[None]:
+        if timers.next_due_us(self._space(timers.EXPIRY)) <= self._uptime_us:
+            writes = WriteSet(self._spaces)
+            timers.expire_leases(writes, self._uptime_us, _CHUNK)
+            self._keep(writes)
+        if not (schedule := self._space(timers.SCHEDULE)).length:
+            return
+        now = self._services.now
+        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
+        for count, timer_id in enumerate(timers.due_ids(schedule, self._time_us), 1):
+            # An earlier timer of this round may have cancelled it.
+            if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
+                outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
+                if outcome.error is not None:
+                    self._retry_timer(timer_id, timer, outcome.error)
+            if count >= _CHUNK or self._size >= capacity or now() >= deadline:
+                return
+
+    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, error: str) -> None:
+        writes = WriteSet(self._spaces)
+        timers.retry_timer(writes, timer_id, self._time_us, error)
+        self._keep(writes)
+        if timer.name not in self._reported_timers:
+            self._reported_timers.add(timer.name)
+            logger.error("%s: a timer for %s failed and will be retried: %s", self._services.peer_id, timer.name, error)
+
+    def _announce(self, member_id: str, manifest: bytes) -> None:
+        if manifests.stored(self._spaces, member_id) != manifest:
+            writes = WriteSet(self._spaces)
+            manifests.record(writes, member_id, manifest, self.members, self._time_us)
+            self._keep(writes)
+            self._reviewed_members = None
+
+    def _migrate(self) -> Steps[None]:
+        """Run the next step of each migration. Plan them again if the members or their code have changed."""
+        services, definitions = self._services, self._services.catalog.definitions
+        if self._reviewed_members != (members := self.members):
+            self._reviewed_members = members
+            for name in [name for name in definitions if name not in self._migrations]:
+                self.failures.pop(name, None)
+                self._advance(name, migration.migrate(definitions[name], lambda: self._spaces, members))
+        for name, (steps, step) in sorted(self._migrations.items()):
+            context = self._context(_CLUSTER, is_upgrade=step.is_upgrade)
+            transaction = Transaction(definitions[name], self._spaces, context)
+            outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
+            if outcome.error is None:
+                self._commit(transaction, outcome.record)
+            else:
+                self.failures[name] = f"{step.name} failed, and changed nothing: {outcome.error}"
+                logger.error("%s: %s", services.peer_id, self.failures[name])
+            self._advance(name, steps if outcome.error is None else iter(()))
+
+    def _advance(self, name: str, steps: Iterator[migration.Step]) -> None:
+        definition = self._services.catalog.definitions[name]
+        self._ages[name] = age_of(definition.versions, read_schema(self._spaces, name))
+        if (step := next(steps, None)) is None:
+            self._migrations.pop(name, None)
+        else:
+            self._migrations[name] = (steps, step)

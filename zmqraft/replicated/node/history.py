@@ -1,0 +1,55 @@
+"""The retained history: the snapshot at the start of the Raft log, and the entries since. All members keep it.
+
+A member writes a new snapshot when the history is too old or too large. The log is only compacted to that snapshot once
+the entries after it are a full history by themselves.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmqraft.api import LogBase
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.store import entries
+
+#: The number of entries to search for one that has a header.
+_SEARCH_MAX: Final = 16
+
+
+class History:
+    """Decides when to compact a log. ``jitter``, from 0 to 1, keeps the members from all doing so at once."""
+
+    def __init__(self, log: LogBase, limits: ObjectLimits, jitter: float) -> None:
+        self._log = log
+        self._limits = limits
+        self._size_factor = 1 + jitter / 4
+        # The last index that `_is_expired` looked up, and the time of its entry.
+        self._cached = (0, 0)
+
+    def wants_snapshot(self, state: State, wall_seconds: float) -> bool:
+        """Return whether to take a snapshot of ``state``."""
+        first, last = self._log.first_index, state.position.log_index
+        if last < first:
+            return False
+        # A snapshot should not cost more than the entries that it replaces.
+        size_max = self._size_factor * max(self._limits.history_size, state.store.size)
+        return self._log.size_between(first, last) >= size_max or self._is_expired(first, state, wall_seconds)
+
+    def retains(self, index: int, state: State, wall_seconds: float) -> bool:
+        """Return whether the history still needs the entries up to ``index``."""
+        last = state.position.log_index
+        size = self._log.size_between(index + 1, last) if self._log.first_index <= index + 1 <= last else 0
+        return size < self._limits.history_size and not self._is_expired(index, state, wall_seconds)
+
+    def _is_expired(self, index: int, state: State, wall_seconds: float) -> bool:
+        time_us = self._cached[1] if self._cached[0] == index else self._time_from(index, state)
+        return time_us + self._limits.history_ttl * 1e6 <= max(state.store.time_us, wall_seconds * 1e6)
+
+    def _time_from(self, index: int, state: State) -> int:
+        """Return the time of the first entry from ``index`` on that has one."""
+        for each in range(max(index, self._log.first_index), min(index + _SEARCH_MAX, state.position.log_index) + 1):
+            if (header := entries.read_header(self._log.read(each, each, 0).payload(0))) is not None:
+                self._cached = (index, header.time_us)
+                return header.time_us
+        return state.store.time_us

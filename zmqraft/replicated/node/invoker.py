@@ -1,0 +1,167 @@
+"""Invokes commands and queries so that they can only fail their own call, and records what they cost."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from zmqraft.errors import CommandError, shown
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal
+from zmqraft.replicated.node.worker import Aborted, Job, Steps
+from zmqraft.replicated.store.catalog import Target
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.objects import running
+from zmqraft.replicated.store.transaction import SIZE_MAX, Transaction
+from zmqraft.replicated.store.view import View
+
+logger = logging.getLogger(__name__)
+
+#: A slow command is blamed on a plain attribute from this many bytes, or on a scan from this many items.
+_LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
+_LARGE_SCAN_COUNT: Final = 1000
+
+
+class Outcome(NamedTuple):
+    """The end of a call."""
+
+    #: The result for the caller.
+    result: bytes
+    #: Why the call has failed, or None.
+    error: str | None = None
+    #: The transaction as the log records it, unless it has no writes.
+    record: bytes | None = None
+
+
+@dataclass(slots=True)
+class _Counters:
+    calls: int = 0
+    failed: int = 0
+    slow: int = 0
+    aborted: int = 0
+    seconds: float = 0.0
+
+
+class Invoker:
+    """Runs the application code of one member. ``now`` returns the monotonic time in seconds."""
+
+    def __init__(self, peer_id: str, limits: ObjectLimits, now: Callable[[], float]) -> None:
+        self._id = peer_id
+        self._limits = limits
+        self._now = now
+        self._counters: dict[str, _Counters] = {}
+        # By command: the warning about what makes it slow.
+        self._causes: dict[str, str] = {}
+
+    def status(self) -> dict[str, Any]:
+        """Return the counters by method, and the causes of slow commands."""
+        counters = {name: asdict(each) for name, each in self._counters.copy().items()}
+        return {"commands": counters, "slowCommands": self._causes.copy()}
+
+    def transact(
+        self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], *, is_bulk: bool = False
+    ) -> Steps[Outcome]:
+        """Run a transaction. ``is_bulk`` selects the limits for upgrades. After an error, discard the transaction."""
+        codec, limits = transaction.definition.codec, self._limits
+        size_max = limits.upgrade_size if is_bulk else SIZE_MAX
+
+        def run() -> Outcome:
+            result = _encode_result(codec, name, transaction.run(function))
+            if not transaction.writes:
+                return Outcome(result)
+            record = msgpack.packb((transaction.revision, transaction.context.caller_name, name, transaction.writes))
+            if (size := len(record) + len(result)) > size_max:
+                remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
+                raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
+            return Outcome(result, None, record)
+
+        started_at = self._now()
+        outcome = yield from self._invoke(name, codec, run, "upgrade_timeout" if is_bulk else "command_timeout")
+        transaction.is_open = False
+        seconds = self._now() - started_at
+        if seconds >= limits.slow_command and not is_bulk and name not in self._causes:
+            self._explain(name, transaction, seconds)
+        return outcome
+
+    def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
+        """Run a query."""
+        codec = target.definition.codec
+
+        def run() -> Outcome:
+            running.source = view
+            try:
+                value = target.function(view.instance(target.path), **codec.decode(arguments))
+                return Outcome(_encode_result(codec, name, value))
+            finally:
+                running.source = None
+
+        return self._invoke(name, codec, run, "command_timeout")
+
+    def _invoke(self, name: str, codec: Codec, run: Callable[[], Outcome], limit: str) -> Steps[Outcome]:
+        def guarded() -> Outcome:
+            try:
+                return run()
+            except BaseException as error:
+                return self._failure(name, codec, error)
+
+        timeout, started_at = getattr(self._limits, limit), self._now()
+        outcome: Outcome | Aborted = yield Job(guarded, timeout)
+        seconds = self._now() - started_at
+        counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
+        counters.calls += 1
+        counters.seconds += seconds
+        if isinstance(outcome, Aborted):
+            counters.aborted += 1
+            message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit}), and nothing was changed"
+            logger.error("%s: %s. It was at:\n%s", self._id, message, outcome.stack)
+            return Outcome(refusal(CommandError(message)), message)
+        counters.slow += seconds >= self._limits.slow_command
+        counters.failed += outcome.error is not None
+        return outcome
+
+    def _failure(self, name: str, codec: Codec, error: BaseException) -> Outcome:
+        frames = [
+            f"{frame.f_code.co_filename}:{line}"
+            for frame, line in traceback.walk_tb(error.__traceback__)
+            if not frame.f_globals.get("__name__", "").startswith(("zmqraft.", "collections.", "_collections"))
+        ]
+        place = f" at {frames[-1]}" if frames else ""
+        try:
+            text = f"{type(error).__name__}: {error}"
+            # The caller gets no traceback, since the command ran in another thread or process.
+            error.__notes__ = [*getattr(error, "__notes__", ())[:8], f"raised by {name} on {self._id}{place}"]
+        except Exception:
+            text = shown(error)
+        return Outcome(RAISED + codec.encode_error(error), text.encode(errors="replace").decode() + place)
+
+    def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:
+        (size, attribute), (count, collection) = transaction.largest_attribute(), transaction.largest_scan()
+        if size >= _LARGE_ATTRIBUTE_SIZE and size / _LARGE_ATTRIBUTE_SIZE >= count / _LARGE_SCAN_COUNT:
+            cause = (
+                f"it pays for all {size:,} bytes of the plain attribute {attribute}. Make that a Table or a Queue, "
+                "which keeps its data"
+            )
+        elif count >= _LARGE_SCAN_COUNT:
+            cause = (
+                f"it touches {count:,} items of {collection}. Look them up by key, use range() or prefix() on an "
+                "index, or split the work into several commands"
+            )
+        else:
+            return
+        self._causes[name] = cause
+        logger.warning("%s: %s took %.0f ms, which delays all other commands: %s", self._id, name, seconds * 1e3, cause)
+
+
+def _encode_result(codec: Codec, name: str, value: object) -> bytes:
+    try:
+        data = codec.encode(value)
+    except (TypeError, ValueError) as error:
+        raise (TypeError if isinstance(error, TypeError) else ValueError)(f"the result of {name}: {error}") from None
+    if len(data) > SIZE_MAX:
+        raise CommandError(f"the result of {name} has {len(data)} bytes, but the limit is {SIZE_MAX}")
+    return RETURNED + data

@@ -1,0 +1,366 @@
+"""Serves the requests for replicated objects during one term. Runs in the peer's thread.
+
+Commands go to the executor, and its proposals to the log. Reads are confirmed with ReadIndex, and then run on a second
+worker against the committed state, so that a reader can never delay a write.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from zmqraft.errors import CommandError, DiskFullError
+from zmqraft.protocol.packing import pack
+from zmqraft.replicated.node import manifests
+from zmqraft.replicated.node.clock import LeaderClock
+from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method
+from zmqraft.replicated.node.messages import (
+    BATCH_SIZE,
+    POSTPONED,
+    RETURNED,
+    SKIPPED,
+    Announce,
+    Commands,
+    OpenSession,
+    Position,
+    Queries,
+    ReadEntries,
+    ReadState,
+    Response,
+    Status,
+    refusal,
+)
+from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.view import View
+from zmqraft.server.engine.exclusive import ExclusiveHandle
+
+#: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
+POLL_TIMEOUT: Final = 0.4
+
+#: The limits for pending requests and their bytes, for reads and writes each. Further requests are dropped and retried.
+_PENDING_COUNT_MAX: Final = 8192
+_PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
+#: Seconds before a new executor starts after the log has refused a proposal.
+_RESTART_DELAY: Final = 0.02
+#: Seconds after which the rest of a batch of queries must let others go first.
+_SLICE_SECONDS: Final = 0.05
+#: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
+_TRANSFERS_MAX: Final = 4
+_TRANSFER_TTL: Final = 30.0
+
+StartWorker = Callable[[str, Steps[None]], Worker]
+
+
+class _Pending:
+    """A bounded table of the requests that await a response."""
+
+    def __init__(self) -> None:
+        self.requests: dict[object, Request] = {}
+        self._size = 0
+
+    def add(self, request: Request) -> str | None:
+        """Add a request, or return why it must be dropped. A retransmission gets the response of the original."""
+        if request.route is not None:
+            if request.route in self.requests:
+                return "retransmitted call"
+            if len(self.requests) >= _PENDING_COUNT_MAX or self._size >= _PENDING_SIZE_MAX:
+                return "too many pending calls"
+        self.requests[request.route or request] = request
+        self._size += request.size
+        return None
+
+    def remove(self, request: Request) -> bool:
+        """Remove a request, and return whether it was pending."""
+        if self.requests.get(key := request.route or request) is not request:
+            return False
+        del self.requests[key]
+        self._size -= request.size
+        return True
+
+
+class Leader:
+    """Create it once the replica has applied an entry of the current term, so that ``state`` is the end of the log."""
+
+    def __init__(self, services: Services, peer: ExclusiveHandle, start_worker: StartWorker, state: State) -> None:
+        self.term = state.position.term
+        #: The stores after the entries that are not applied yet, by term and index.
+        self.speculative: dict[tuple[int, int], Store] = {}
+        self._services = services
+        self._peer = peer
+        self._engine = peer.engine
+        self._start_worker = start_worker
+        self._state = state
+        self._clock = LeaderClock(state.store, services.now())
+        self._members = tuple(peer.engine.raft.configuration.urls)
+        self._writes, self._reads = _Pending(), _Pending()
+        self._is_closed = False
+        # The store after the last appended entry, and the proposals that are not applied yet, with their indexes.
+        self._appended_store = state.store
+        self._appended: deque[tuple[int, Executor, Proposal]] = deque()
+        # The writes that are not part of an appended proposal.
+        self._unproposed: dict[Request, None] = {}
+        self._executor: tuple[Executor, Worker] | None = None
+        self._restart_at = math.inf
+        # Confirmed reads that wait for their index to be applied.
+        self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
+        # Requests that wait for a new entry, with their deadlines.
+        self._polls: deque[tuple[float, Request]] = deque()
+        # By index: the states that replicas are copying, and when each was last requested.
+        self._transfers: dict[int, tuple[State, float]] = {}
+        self._read_jobs: deque[tuple[Request, Steps[Response]]] = deque()
+        self._reader: Worker | None = None
+        self._start_executor()
+
+    @property
+    def failures(self) -> dict[str, str]:
+        """By object, why its migration has failed."""
+        return {} if self._executor is None else self._executor[0].failures.copy()
+
+    def close(self) -> list[Request]:
+        """Stop, and return the requests without a response."""
+        self._is_closed = True
+        self._stop_executor()
+        if self._reader is not None:
+            self._reader.stop()
+        requests = [*self._writes.requests.values(), *self._reads.requests.values()]
+        self._writes, self._reads = _Pending(), _Pending()
+        return requests
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def receive(self, request: Request) -> None:
+        """Handle a request."""
+        operation = request.operation
+        is_write = isinstance(operation, (Commands, OpenSession, Announce))
+        if (reason := (self._writes if is_write else self._reads).add(request)) is not None:
+            self._engine.dropped[reason] += 1
+        elif isinstance(operation, Announce):
+            self._announce(request, operation)
+        elif is_write:
+            self._execute(request)
+        elif isinstance(operation, Queries):
+            self._read(request, partial(self._query, request, operation))
+        elif isinstance(operation, ReadState):
+            self._read(request, partial(self._send_state, request, operation))
+        elif isinstance(operation, ReadEntries) and operation.log_index > self._state.position.log_index:
+            # Either this leader is deposed, or the cluster was recovered and has lost those entries.
+            self._read(request, partial(self._poll, request))
+        else:
+            self._poll(request)
+
+    def on_members(self) -> None:
+        """Handle a possible change of the configuration."""
+        self._members = tuple(self._engine.raft.configuration.urls)
+        if self._executor is not None:
+            self._executor[0].members = self._members
+            self._executor[1].wake()
+
+    def on_applied(self, state: State) -> None:
+        """Send the responses that have waited for ``state``."""
+        if state.position.term != self.term or state is self._state:
+            return  # Entries of another term may have replaced those of this leader.
+        self._state, applied = state, state.position.log_index
+        while self._appended and self._appended[0][0] <= applied:
+            index, executor, proposal = self._appended.popleft()
+            del self.speculative[self.term, index]
+            for request, status, value in proposal.responses:
+                self._respond(request, Response(status, value, Position(proposal.store.origin, self.term, index)))
+            executor.committed_cost += proposal.cost
+            if executor.is_paused and self._executor is not None:
+                self._executor[1].wake()
+        while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
+            self._confirmed.popleft()[1]()
+        polls, self._polls = self._polls, deque()
+        for deadline, request in polls:
+            self._poll(request, deadline)
+
+    def tick(self, now: float) -> float:
+        """Run what is due, and return the next deadline."""
+        if now >= self._restart_at:
+            self._start_executor()
+        while self._polls and self._polls[0][0] <= now:
+            self._poll(self._polls.popleft()[1], -math.inf)
+        if self._transfers:
+            self._transfers = {key: each for key, each in self._transfers.items() if now < each[1] + _TRANSFER_TTL}
+        return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
+
+    def _respond(self, request: Request, response: Response) -> None:
+        if not (self._writes.remove(request) or self._reads.remove(request)):
+            return
+        if request.route is None or self._engine.unread.has_capacity(request.route[0]):
+            request.reply(response.encode())
+        else:
+            self._engine.dropped["too many unread replies"] += 1
+
+    def _transfer_leadership(self, successor: str) -> None:
+        if successor in dict(self._engine.raft.configuration.peers) and not self._engine.transfer.in_progress:
+            # A failed transfer blocks writes for an election timeout, so do not repeat it until the member reports.
+            self._clock.forget(successor)
+            reason = f"the code of {self._services.peer_id} cannot run a call"
+            self._engine.transfer.begin(successor, self._services.now(), reason, force=False)
+
+    # --- writes -------------------------------------------------------------------------------------------------------
+
+    def _start_executor(self) -> None:
+        def propose(proposal: Proposal) -> None:
+            self._peer.call_soon(partial(self._append, executor, proposal))
+
+        executor = Executor(self._services, self.term, self._appended_store, self._clock, propose)
+        executor.members = self._members
+        executor.inbox.extend(self._unproposed)
+        self._executor, self._restart_at = (executor, self._start_worker("commands", executor.steps())), math.inf
+
+    def _stop_executor(self) -> None:
+        if self._executor is not None:
+            self._executor[1].stop()
+            self._executor = None
+
+    def _announce(self, request: Request, announce: Announce) -> None:
+        if announce.member_id != self._services.peer_id and announce.member_id in self._members:
+            self._clock.report(announce.member_id, announce.wall_us, self._services.now())
+        if manifests.stored(self._state.store.spaces, announce.member_id) != announce.manifest:
+            self._execute(request)
+            return
+        self._respond(request, Response(Status.OK, None, self._state.position))
+        if self._executor is not None:
+            self._executor[1].wake()
+
+    def _execute(self, request: Request) -> None:
+        self._unproposed[request] = None
+        if self._executor is not None:
+            self._executor[0].inbox.append(request)
+            self._executor[1].wake()
+
+    def _append(self, executor: Executor, proposal: Proposal) -> None:
+        if self._executor is None or self._executor[0] is not executor:
+            return
+        index = self._engine.append_local(self.term, proposal.payloads)
+        if index is None:
+            self._discard_speculation()
+            return
+        self._appended_store = self.speculative[self.term, index] = proposal.store
+        self._appended.append((index, executor, proposal))
+        for request, _, _ in proposal.responses:
+            del self._unproposed[request]
+            if isinstance(request.operation, Commands) and request.operation.member_id is not None:
+                self._engine.raft.request_commit_notice(request.operation.member_id, index)
+        if proposal.successor is not None:
+            self._transfer_leadership(proposal.successor)
+
+    def _discard_speculation(self) -> None:
+        """Run the calls again after a refusal, because the later write sets depend on the refused one."""
+        self._stop_executor()
+        self._restart_at = self._services.now() + _RESTART_DELAY
+        if (reason := self._engine.append_refusal) is not None:
+            response = Response(Status.REFUSED, refusal(DiskFullError(f"the leader refused the call: {reason}")))
+            requests, self._unproposed = self._unproposed, {}
+            for request in requests:
+                self._respond(request, response)
+
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    def _read(self, request: Request, serve: Callable[[], None]) -> None:
+        """Call ``serve`` once the state includes everything that was committed before now."""
+
+        def on_confirmed(index: int | None) -> None:
+            if self._is_closed:
+                return
+            if index is None:
+                self._respond(request, Response(Status.NOT_LEADER))
+            elif index <= self._state.position.log_index and self._state.store.origin:
+                serve()
+            else:
+                self._confirmed.append((index, serve))
+
+        self._engine.begin_read(on_confirmed)
+
+    def _in_background(self, request: Request, steps: Steps[Response]) -> None:
+        self._read_jobs.append((request, steps))
+        self._reader = self._reader or self._start_worker("queries", self._run_read_jobs())
+        self._reader.wake()
+
+    def _run_read_jobs(self) -> Steps[None]:
+        while True:
+            while self._read_jobs:
+                request, steps = self._read_jobs.popleft()
+                self._peer.call_soon(partial(self._respond, request, (yield from steps)))
+            yield math.inf
+
+    def _query(self, request: Request, queries: Queries) -> None:
+        if any(name for name, _, _ in queries.calls):
+            self._in_background(request, self._run_queries(queries, self._state))
+        else:
+            self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
+
+    def _run_queries(self, queries: Queries, state: State) -> Steps[Response]:
+        services, results, size = self._services, list[bytes](), 0
+        view = View(services.catalog, lambda: state.store, services.wall_seconds)
+        deadline = services.now() + _SLICE_SECONDS
+        for name, _, arguments in queries.calls:
+            if not name:
+                result = RETURNED
+            elif results and (size >= BATCH_SIZE or services.now() >= deadline):
+                result = SKIPPED
+            elif (target := services.catalog.queries.get(name)) is None:
+                result = self._missing_query(name, state)
+            else:
+                result = (yield from services.invoker.query(name, target, view, arguments)).result
+            results.append(result)
+            size += len(result)
+        return Response(Status.OK, results, state.position)
+
+    def _missing_query(self, name: str, state: State) -> bytes:
+        services, reason = self._services, missing_method(self._services, name, "query")
+        reachable = self._clock.reachable(self._members, services.now())
+        successor = manifests.successor(state.store.spaces, name, services.peer_id, reachable)
+        if successor is not None:
+            self._peer.call_soon(partial(self._transfer_leadership, successor))
+        elif not self._engine.transfer.in_progress:
+            return refusal(CommandError(reason))
+        return POSTPONED + reason.encode()
+
+    def _send_state(self, request: Request, operation: ReadState) -> None:
+        index, transfers = operation.log_index, self._transfers
+        if operation.cursor is None:
+            # Each state that is kept holds on to old records, so replicas share one when there are many.
+            index = max(transfers, default=0)
+            if len(transfers) < _TRANSFERS_MAX or index < max(operation.log_index, self._engine.log.snapshot.index):
+                if len(transfers) >= _TRANSFERS_MAX:
+                    del transfers[min(transfers)]
+                index = self._state.position.log_index
+                transfers[index] = (self._state, 0.0)
+        if index not in transfers:
+            self._respond(request, Response(Status.OK))
+            return
+        state, _ = transfers[index]
+        transfers[index] = (state, self._services.now())
+        self._in_background(request, _read_parts(state, operation.cursor))
+
+    def _poll(self, request: Request, deadline: float | None = None) -> None:
+        """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
+        assert isinstance(request.operation, ReadEntries)
+        (index, entry_id), (position, store), log = request.operation, self._state, self._engine.log
+        value: Any = None
+        if log.snapshot.index <= index < position.log_index:
+            value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))
+        elif (index, entry_id) == (position.log_index, store.entry_id):
+            if deadline != -math.inf:
+                self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
+                return
+            value = ()
+        self._respond(request, Response(Status.OK, value, position))
+
+
+def _read_parts(state: State, cursor: tuple[str, bytes] | None) -> Steps[Response]:
+    yield from ()
+    data = bytearray()
+    for part in state.store.parts(cursor):
+        data += part
+        if len(data) >= BATCH_SIZE:
+            return Response(Status.OK, (data, False), state.position)
+    return Response(Status.OK, (data, True), state.position)

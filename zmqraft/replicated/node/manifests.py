@@ -1,0 +1,99 @@
+"""What the code of each member defines, which decides when to upgrade and who can run a call.
+
+Members announce a manifest, and the leader stores it. A leader that cannot run a call transfers leadership to a member
+that can, but only toward more capable or newer code, so that leadership never bounces between two versions.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+import msgpack
+
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
+from zmqraft.replicated.store.schema import Age, age_of, read_schema
+
+#: By member id: the cluster time at which any member first ran this code, and the manifest.
+MEMBERS: Final = "#members"
+
+_TIME_SIZE: Final = 8
+
+
+class Interface(NamedTuple):
+    """One top-level object in a manifest."""
+
+    versions: dict[str, int]
+    commands: list[str]
+    queries: list[str]
+
+
+def encode(catalog: Catalog) -> bytes:
+    """Return the manifest of this code."""
+    interfaces = {
+        name: Interface(
+            definition.versions,
+            sorted(method for method in catalog.commands if within(method, name)),
+            sorted(method for method in catalog.queries if within(method, name)),
+        )
+        for name, definition in sorted(catalog.definitions.items())
+    }
+    return bytes(msgpack.packb(interfaces))
+
+
+@functools.lru_cache(maxsize=16)
+def decode(manifest: bytes) -> dict[str, Interface]:
+    """Return the objects of a manifest, by name."""
+    return {name: Interface(*fields) for name, fields in msgpack.unpackb(manifest).items()}
+
+
+def stored(spaces: Mapping[str, Space], member_id: str) -> bytes | None:
+    """Return the manifest that a member has last announced, if any."""
+    record = spaces.get(MEMBERS, EMPTY).get(member_id.encode())
+    return None if record is None else record[_TIME_SIZE:]
+
+
+def interface_of(spaces: Mapping[str, Space], member_id: str, name: str) -> Interface | None:
+    """Return how a member defines an object, or None if it lacks the object or has not announced itself."""
+    manifest = stored(spaces, member_id)
+    return None if manifest is None else decode(manifest).get(name)
+
+
+def record(writes: WriteSet, member_id: str, manifest: bytes, members: Collection[str], now_us: int) -> None:
+    """Store the manifest of a member, and delete those of former members."""
+    since = now_us.to_bytes(_TIME_SIZE)
+    for key, data in writes.space(MEMBERS).items():
+        if data[_TIME_SIZE:] == manifest:
+            since = min(since, data[:_TIME_SIZE])
+        if key.decode() not in members:
+            writes.put(MEMBERS, key, None)
+    writes.put(MEMBERS, member_id.encode(), since + manifest)
+
+
+def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable: Collection[str]) -> str | None:
+    """Return the member that should take over because the leader cannot run the method ``name``, if any."""
+    runnable: dict[str, set[str]] = {}
+    since: dict[str, bytes] = {}
+    for key, data in spaces.get(MEMBERS, EMPTY).items():
+        if (member_id := key.decode()) == leader_id or member_id in reachable:
+            runnable[member_id], since[member_id] = _runnable(spaces, data[_TIME_SIZE:]), data[:_TIME_SIZE]
+    # Leadership moves to a member that no other one surpasses, and among those only to newer code. That has no cycle.
+    best = [member_id for member_id, own in runnable.items() if not any(own < other for other in runnable.values())]
+    candidates = [
+        member_id
+        for member_id in best
+        if name in runnable[member_id]
+        and member_id != leader_id
+        and (leader_id not in best or since[member_id] > since[leader_id])
+    ]
+    return max(candidates, key=since.__getitem__, default=None)
+
+
+def _runnable(spaces: Mapping[str, Space], manifest: bytes) -> set[str]:
+    names: set[str] = set()
+    for name, interface in decode(manifest).items():
+        if age_of(interface.versions, read_schema(spaces, name)) is Age.SAME:
+            names.update(interface.commands, interface.queries)
+    return names

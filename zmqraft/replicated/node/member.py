@@ -1,0 +1,326 @@
+"""The state machine of a voting peer: it feeds the replica, and has a `Leader` while the peer leads."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final, NamedTuple, Protocol
+
+from zmqraft.api import LogBase, SnapshotBase
+from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
+from zmqraft.protocol import EntryBatch, EntryType
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.node import manifests, sessions
+from zmqraft.replicated.node.executor import Request, Services
+from zmqraft.replicated.node.history import History
+from zmqraft.replicated.node.invoker import Invoker
+from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.messages import Operation, Position, Response, Status, decode_request, refusal
+from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader
+from zmqraft.replicated.store.schema import read_schema
+from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
+
+#: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
+_HELD_COUNT_MAX: Final = 4096
+_HELD_SIZE_MAX: Final = 64 * 1024 * 1024
+#: Seconds between attempts of a leader with a failed replica to transfer leadership.
+_TRANSFER_INTERVAL: Final = 1.0
+#: The number of failing timers that the status describes.
+_FAILING_TIMERS_SHOWN: Final = 5
+
+
+class Route(NamedTuple):
+    """Where a member's process must send its requests."""
+
+    leader_id: str | None
+    #: Why the leader has changed.
+    reason: str
+    #: The URLs at which this process reaches the other members, by id.
+    urls: dict[str, str]
+    cluster_id: str | None
+    #: Whether this peer is in the configuration.
+    is_voter: bool
+    #: Submits a request without a socket, if this peer is the leader. The callback gets the response in any thread.
+    submit: Callable[[Operation, Callable[[bytes], None]], None] | None
+
+
+class Threads(Protocol):
+    """The sources of concurrency and randomness, which the simulator replaces."""
+
+    random: Random
+
+    def start_worker(self, name: str, steps: Steps[None], on_error: Callable[[BaseException], None]) -> Worker:
+        """Start a `Worker`."""
+
+
+class Member(ExclusiveStateMachine):
+    """``on_change`` is called in any thread after the replica or ``route`` has changed."""
+
+    inline_size_max = 64 * 1024
+
+    def __init__(
+        self, peer_id: str, catalog: Catalog, limits: ObjectLimits, threads: Threads, on_change: Callable[[], None]
+    ) -> None:
+        self.replica = Replica(peer_id, self._on_replica_change)
+        self.manifest = manifests.encode(catalog)
+        #: None until the peer has started.
+        self.route: Route | None = None
+        #: The index of the last entry that the local log has delivered.
+        self.delivered_index = 0
+        #: The stored names that this code lacks, for the status.
+        self.orphans: list[str] = []
+        self.peer: ExclusiveHandle | None = None
+        self._id = peer_id
+        self._catalog = catalog
+        self._limits = limits
+        self._threads = threads
+        self._on_change = on_change
+        self._leader: Leader | None = None
+        self._workers: list[Worker] = []
+        # Requests that wait for an election, each with its deadline and its status if this peer does not serve it.
+        self._held: deque[tuple[float, Request, Status]] = deque()
+        self._held_size = 0
+        self._transfer_at = -math.inf
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the replica needs a repair."""
+        return self.replica.failure is not None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the replica is healthy, and can continue with the local log."""
+        return self.replica.failure is None and self.replica.state.position.log_index >= self.delivered_index
+
+    @property
+    def abandoned_threads(self) -> int:
+        """The number of threads that still run an aborted command or query."""
+        return sum(worker.abandoned_count for worker in self._workers)
+
+    def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
+        """Handle a request from this process. Thread-safe."""
+        self._peer.call_soon(partial(self._dispatch, Request(operation, self._own_caller, None, reply, 0)))
+
+    # --- the log ------------------------------------------------------------------------------------------------------
+
+    def check_log(self, log: LogBase) -> None:
+        first = next(iter(log.snapshot.chunks()), b"")
+        index = log.first_index
+        while not first and index <= log.last_index:
+            entry = log.read(index, index, 0)
+            first, index = entry.payload(0) if entry.type(0) == EntryType.STATE else b"", index + 1
+        if first.startswith(entries.OBSOLETE_MAGIC):
+            raise ConfigurationError(
+                f"the data directory of {self._id} holds objects from an earlier build of zmqraft, which logged calls "
+                "instead of their effects. It was left unchanged. Export the state with that build, and start with an "
+                "empty directory"
+            )
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+        # Set first, so that a concurrent repair cannot end before these entries.
+        self.delivered_index = entries.last_index
+        leader = self._leader
+        self.replica.apply(entries, {} if leader is None else leader.speculative)
+
+    def snapshot(self) -> Iterable[bytes]:
+        position, store = self.replica.state
+        if self.replica.failure is not None or position.log_index != self.delivered_index:
+            raise ReplicaFailedError("the replica is being repaired")
+        return itertools.chain([SNAPSHOT_MAGIC], store.parts())
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.delivered_index = snapshot.index
+        loader, chunks = SnapshotLoader(), iter(snapshot.chunks())
+        try:
+            if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
+                raise CorruptionError("it does not contain replicated objects")
+            for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):
+                loader.feed(chunk)
+            store = loader.finish()
+        except CorruptionError as error:
+            self.replica.fail(f"cannot load the snapshot up to entry {snapshot.index}: {error}")
+        else:
+            self.replica.replace(State(Position(store.origin, snapshot.term, snapshot.index), store), force=False)
+
+    def wants_snapshot(self) -> bool:
+        state = self.replica.state
+        is_exact = self.is_current and state.position.log_index <= self.delivered_index
+        return is_exact and self._history.wants_snapshot(state, self._peer.wall_seconds())
+
+    def retention_reason(self, index: int) -> str | None:
+        position, store = self.replica.state
+        # After a repair, the replica can be ahead of the local log.
+        state = State(position._replace(log_index=min(position.log_index, self.delivered_index)), store)
+        is_retained = self._history.retains(index, state, self._peer.wall_seconds())
+        return f"the entries up to {index} are part of the retained history" if is_retained else None
+
+    # --- the peer's thread --------------------------------------------------------------------------------------------
+
+    def start(self, peer: ExclusiveHandle) -> None:  # type: ignore[override]
+        settings, random = peer.settings, self._threads.random
+        self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
+        self._invoker = Invoker(self._id, self._limits, peer.now)
+        self._history = History(peer.engine.log, self._limits, random.random())
+        self._services = Services(
+            self._id,
+            self._catalog,
+            self.manifest,
+            self._limits,
+            self._invoker,
+            random,
+            peer.now,
+            peer.wall_seconds,
+            settings.max_log_entry_data_size,
+        )
+        self.peer = self._peer = peer
+        self.on_leader_change()
+
+    def close(self) -> None:
+        if self._leader is not None:
+            self._leader.close()
+
+    def on_request(
+        self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
+    ) -> None:
+        operation = decode_request(message_type, frames)
+        size = sum(map(len, frames))
+        self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+
+    def on_leader_change(self) -> None:
+        engine, raft = self._peer.engine, self._peer.engine.raft
+        urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
+        submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
+        self.route = Route(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
+        self._on_change()
+        self._update()
+        if self._leader is not None:
+            self._leader.on_members()
+
+    def _on_replica_change(self) -> None:
+        self._on_change()
+        if self.peer is None:
+            return
+        if self.peer.in_peer_thread():
+            self._update()
+        else:
+            self.peer.call_soon(self._update)
+
+    def _update(self) -> None:
+        """Start or stop the leader, and pass on the state."""
+        raft, state = self._peer.engine.raft, self.replica.state
+        may_lead = raft.is_leader and self.replica.failure is None and state.position.term == raft.current_term
+        if self._leader is not None and not (may_lead and self._leader.term == raft.current_term):
+            leader, self._leader = self._leader, None
+            for request in leader.close():
+                self._hold(request, Status.LEADERSHIP_LOST)
+        if self._leader is not None:
+            self._leader.on_applied(state)
+        elif may_lead:
+            self._leader = Leader(self._services, self._peer, self._start_worker, state)
+        if self._held and self._is_settled:
+            self._release(math.inf)
+
+    def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
+        def on_error(error: BaseException) -> None:
+            def stop_peer() -> None:
+                raise error
+
+            self._peer.call_soon(stop_peer)
+
+        self._workers.append(worker := self._threads.start_worker(f"zmqraft {self._id} {name}", steps, on_error))
+        return worker
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether a request can be served or redirected."""
+        return self._leader is not None or self._peer.engine.raft.known_leader_id not in (None, self._id)
+
+    def _dispatch(self, request: Request) -> None:
+        if self._leader is not None:
+            self._leader.receive(request)
+        elif self._is_settled:
+            self._reject(request, Status.NOT_LEADER)
+        else:
+            self._hold(request, Status.NOT_LEADER)
+
+    def _hold(self, request: Request, status: Status) -> None:
+        """Keep a request until the next leader is known, which saves the caller a search and its delays."""
+        if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
+            self._reject(request, status)
+        else:
+            self._held.append((self._peer.now() + POLL_TIMEOUT, request, status))
+            self._held_size += request.size
+
+    def _release(self, now: float) -> None:
+        while self._held and self._held[0][0] <= now:
+            _, request, status = self._held.popleft()
+            self._held_size -= request.size
+            if self._leader is not None and status is Status.NOT_LEADER:
+                self._leader.receive(request)
+            else:
+                self._reject(request, status)
+
+    def _reject(self, request: Request, status: Status) -> None:
+        raft, failure = self._peer.engine.raft, self.replica.failure
+        if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
+            error = ReplicaFailedError(f"the only member has failed: {failure}")
+            request.reply(Response(Status.REFUSED, refusal(error)).encode())
+        else:
+            request.reply(Response(status, raft.known_leader_id).encode())
+
+    def tick(self, now: float) -> float | None:
+        engine, deadline = self._peer.engine, math.inf
+        if self._leader is not None:
+            deadline = self._leader.tick(now)
+        elif engine.raft.is_leader and self.replica.failure is not None and now >= self._transfer_at:
+            self._transfer_at = now + _TRANSFER_INTERVAL
+            if len(engine.raft.configuration.peers) > 1:
+                engine.transfer.begin(None, now, f"the replica of {self._id} has failed", force=False)
+        for worker in self._workers:
+            if (check_at := worker.check(now)) is None:
+                self._workers = [each for each in self._workers if each is not worker]
+            else:
+                deadline = min(deadline, check_at)
+        if self._held:
+            self._release(now)
+        return min(deadline, self._held[0][0]) if self._held else deadline
+
+    def status(self) -> dict[str, Any]:
+        store = self.replica.state.store
+        failing = store.space(timers.FAILING)
+        timer_ids = map(int.from_bytes, itertools.islice(failing.keys(), _FAILING_TIMERS_SHOWN))
+        records = filter(None, (timers.read_timer(store.space(timers.TIMERS), each) for each in timer_ids))
+        schemas = {name: read_schema(store.spaces, name) for name in self._catalog.definitions}
+        return {
+            "objects": {
+                "failure": self.replica.failure,
+                "failures": self.replica.failure_count,
+                "revision": store.revision,
+                "size": store.size,
+                "versions": {
+                    path: {"code": version, "data": None if schema is None else schema.versions.get(path)}
+                    for name, schema in schemas.items()
+                    for path, version in self._catalog.definitions[name].versions.items()
+                },
+                "failedMigrations": {} if self._leader is None else self._leader.failures,
+                "orphans": self.orphans,
+                **self._invoker.status(),
+                "abandonedThreads": self.abandoned_threads,
+                "timers": store.space(timers.TIMERS).length,
+                "failingTimers": failing.length,
+                "timerErrors": [{"command": t.name, "attempts": t.attempts, "error": t.error} for t in records],
+                "leases": store.space(timers.LEASES).length,
+                "sessions": store.space(sessions.SESSIONS).length,
+                "idempotencySize": store.space(sessions.KEYS).size,
+                "idempotencySizeMax": self._limits.idempotency_size,
+            }
+        }

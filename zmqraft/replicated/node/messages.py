@@ -1,0 +1,242 @@
+"""The requests that the leader serves for replicated objects, and its responses. See docs/protocol.md, "Objects".
+
+A request has two frames: a small MessagePack header, and a body that only a worker thread decodes. `decode_request` is
+the one place where requests are validated.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgpack
+
+from zmqraft import errors
+from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
+from zmqraft.errors import RemoteProtocolError
+from zmqraft.replicated.store.codec import Codec
+
+#: The maximum number of calls in a batch.
+CALLS_MAX: Final = 256
+#: A batch of calls or results takes no more once it has this many bytes.
+BATCH_SIZE: Final = 1024 * 1024
+#: The size limit of a query's arguments, in bytes. It bounds the CPU time that a reader can spend on decoding.
+QUERY_SIZE_MAX: Final = 256 * 1024
+#: The size of an idempotency key on the wire, where it is a hash.
+KEY_SIZE: Final = 20
+SESSION_ID_SIZE: Final = 12
+#: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
+DROP: Final = "#drop"
+
+_HEADER_SIZE_MAX: Final = 128 * 1024
+
+#: A call: the full name of the method, the idempotency key or None, and the encoded arguments.
+Invocation: TypeAlias = tuple[str, bytes | None, bytes]
+
+
+class Position(NamedTuple):
+    """A place in the log of a cluster."""
+
+    #: `Store.origin`.
+    origin: bytes = b""
+    term: int = 0
+    log_index: int = 0
+
+    def covers(self, other: Position) -> bool:
+        """Return whether the state here includes everything up to ``other``.
+
+        The term matters after ``zmqraft data recover``, which can reuse indexes.
+        """
+        return self.origin == other.origin and self >= other
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+class OpenSession(NamedTuple):
+    """Open a client session. The value is its id."""
+
+
+class Commands(NamedTuple):
+    """Run the next batch of a session. The value is a list of results."""
+
+    session_id: bytes
+    number: int
+    #: The caller's id if it is a member, which then learns of the commit without delay.
+    member_id: str | None
+    calls: list[Invocation]
+
+
+class Queries(NamedTuple):
+    """Run linearizable queries. The value is a list of results. A call without a name only obtains the position."""
+
+    calls: list[Invocation]
+
+
+class Announce(NamedTuple):
+    """Report a member's wall clock and what its code defines. There is no value."""
+
+    member_id: str
+    wall_us: int
+    manifest: bytes
+
+
+class ReadState(NamedTuple):
+    """Read the next parts of a snapshot. The value is ``(data, is_last)``, or None if the snapshot is gone."""
+
+    #: The index of the snapshot. Without a cursor, any snapshot from this index on will do.
+    log_index: int
+    cursor: tuple[str, bytes] | None
+
+
+class ReadEntries(NamedTuple):
+    """Wait briefly for the entries after a state. The value is the packed entries, or None if the log lacks them."""
+
+    log_index: int
+    entry_id: bytes
+
+
+Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries
+
+
+def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
+    """Return the message type, which determines the required role, and the frames."""
+    name = type(operation).__name__
+    match operation:
+        case Commands() | Queries():
+            calls = [(method, key, len(arguments)) for method, key, arguments in operation.calls]
+            frames = [msgpack.packb((name, *operation[:-1], calls)), b"".join([call[2] for call in operation.calls])]
+            return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, frames
+        case Announce():
+            return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
+    return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [msgpack.packb((name, *operation)), b""]
+
+
+def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
+    """Validate a request. Raises RemoteProtocolError if it is malformed, or has the wrong message type."""
+    try:
+        header, body = frames
+        if len(header) > _HEADER_SIZE_MAX:
+            raise ValueError("the header is too large")
+        fields = msgpack.unpackb(header, use_list=False, max_array_len=CALLS_MAX, max_map_len=0)
+    except (ValueError, msgpack.UnpackException) as error:
+        raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
+    if message_type == OBJECT_CALL:
+        match fields:
+            case ("Commands", bytes(session_id), int(number), str() | None as member_id, tuple(calls)):
+                return Commands(session_id, number, member_id, _decode_calls(calls, body, len(body)))
+            case ("OpenSession",):
+                return OpenSession()
+    elif message_type == OBJECT_QUERY:
+        match fields:
+            case ("Queries", tuple(calls)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
+                return Queries(_decode_calls(calls, body, QUERY_SIZE_MAX))
+            case ("ReadState", int(index), None | (str(), bytes()) as cursor):
+                return ReadState(index, cursor)
+            case ("ReadEntries", int(index), bytes(entry_id)) if index >= 0:
+                return ReadEntries(index, entry_id)
+    elif message_type == OBJECT_ANNOUNCE:
+        match fields:
+            case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
+                return Announce(member_id, wall_us, body)
+    raise RemoteProtocolError(f"invalid request of type {message_type!r}: {errors.shown(fields)}")
+
+
+def _decode_calls(calls: tuple[Any, ...], body: bytes, size_max: int) -> list[Invocation]:
+    decoded, end = [], 0
+    for call in calls:
+        match call:
+            case (str(name), bytes() | None as key, int(size)) if 0 <= size <= size_max:
+                if key is not None and len(key) != KEY_SIZE:
+                    raise RemoteProtocolError(f"an idempotency key must have {KEY_SIZE} bytes, not {len(key)}")
+                decoded.append((name, key, body[end : end + size]))
+                end += size
+            case _:
+                raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
+    if end != len(body):
+        raise RemoteProtocolError(f"the calls have {end} bytes of arguments, but the body has {len(body)}")
+    return decoded
+
+
+# --- responses --------------------------------------------------------------------------------------------------------
+
+
+class Status(enum.IntEnum):
+    """What became of a request."""
+
+    OK = 0
+    #: This peer is not the leader, and has not run the request. The value is the leader's id, or None.
+    NOT_LEADER = 1
+    #: The same, but the request may still be committed.
+    LEADERSHIP_LOST = 2
+    #: The session has expired or belongs to another caller, so this attempt was not run.
+    SESSION_EXPIRED = 3
+    #: This attempt was not run. The value is a `refusal`.
+    REFUSED = 4
+
+
+class Response(NamedTuple):
+    """The response to a request. With `Status.OK`, a replica reflects the request once it covers the position."""
+
+    status: Status
+    value: Any = None
+    position: Position = Position()
+
+    def encode(self) -> bytes:
+        """Return the only frame."""
+        return bytes(msgpack.packb((self.status, self.value, *self.position)))
+
+
+def decode_response(frames: Sequence[bytes]) -> Response:
+    """Decode a response. Raises RemoteProtocolError if it is malformed."""
+    try:
+        (frame,) = frames
+        status, value, origin, term, index = msgpack.unpackb(frame, use_list=False)
+        return Response(Status(status), value, Position(origin, term, index))
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise RemoteProtocolError(f"malformed response for replicated objects: {error}") from None
+
+
+# --- results of calls -------------------------------------------------------------------------------------------------
+
+#: The first byte of a result. It is followed by the encoded return value, ...
+RETURNED: Final = b"\0"
+#: ... or by the encoded exception, ...
+RAISED: Final = b"\1"
+#: ... or by the name and message of one of the library's errors.
+REFUSED: Final = b"\2"
+#: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
+POSTPONED: Final = b"\3"
+#: The call was not run, because the batch was taking too long. Submit it again at once.
+SKIPPED: Final = b"\4"
+
+_REFUSALS: Final = (
+    errors.AccessDeniedError,
+    errors.CommandError,
+    errors.DiskFullError,
+    errors.IdempotencyKeyError,
+    errors.ReplicaFailedError,
+)
+
+
+def refusal(error: errors.ZmqRaftError) -> bytes:
+    """Encode an error as a result that needs no codec."""
+    return REFUSED + bytes(msgpack.packb((type(error).__name__, str(error)), unicode_errors="replace"))
+
+
+def decode_refusal(result: bytes) -> errors.ZmqRaftError:
+    """Return the error that `refusal` has encoded."""
+    name, message = msgpack.unpackb(result[1:])
+    return next((cls for cls in _REFUSALS if cls.__name__ == name), errors.CommandError)(message)
+
+
+def decode_result(codec: Codec, result: bytes) -> Any:
+    """Return what a call has returned, or raise its exception."""
+    kind = result[:1]
+    if kind != RETURNED:
+        raise codec.decode_error(result[1:]) if kind == RAISED else decode_refusal(result)
+    try:
+        return codec.decode(result[1:])
+    except errors.DecodeError as error:
+        raise errors.DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None

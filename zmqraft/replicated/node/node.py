@@ -1,0 +1,456 @@
+"""The lifecycle of a process that holds a replica, and its background work.
+
+A node gets its entries from one `Source`. A member reads its own log. An observer follows the leader, and so does a
+standby worker until it can take over the data directory. The background work consists of routines, which all run in the
+thread of one `CallSession`.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import math
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from zmqraft.errors import (
+    AccessDeniedError,
+    ClosedError,
+    ConfigurationError,
+    CorruptionError,
+    PeerFailedError,
+    RemoteProtocolError,
+    ReplicaFailedError,
+    RequestError,
+    RequestTimeoutError,
+    ZmqRaftError,
+)
+from zmqraft.protocol.packing import unpack
+from zmqraft.replicated.node import migration
+from zmqraft.replicated.node.clock import REPORT_INTERVAL
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.member import Member, Route, Threads
+from zmqraft.replicated.node.messages import Announce, Operation, Position, Queries, ReadEntries, ReadState, Response
+from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.node.requests import Call, CallSession, Routine, Task
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import SnapshotLoader
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between a standby worker's attempts to lock the data directory.
+_TAKEOVER_INTERVAL: Final = 0.5
+#: Seconds between checks of a local condition during startup or a repair.
+_CHECK_INTERVAL: Final = 0.01
+#: Seconds before a failed background request is retried.
+_RETRY_DELAY: Final = 0.5
+#: Seconds after which a starting node logs what it is waiting for.
+_WARNING_DELAY: Final = 1.5
+#: An observer is not ready if the leader has not responded for this many seconds.
+_CONTACT_TIMEOUT: Final = 2.0
+
+
+class Phase(enum.Enum):
+    """The run state of a node. It only moves forward."""
+
+    NEW = enum.auto()
+    RUNNING = enum.auto()
+    #: The peer has stopped by itself. The resources are released by `Node.close`.
+    FAILED = enum.auto()
+    CLOSED = enum.auto()
+
+
+class Source(enum.Enum):
+    """Where a node gets its entries."""
+
+    MEMBER = enum.auto()
+    #: Another process on this host holds the data directory.
+    STANDBY = enum.auto()
+    OBSERVER = enum.auto()
+
+
+class SessionDriver(Protocol):
+    """Runs a session in some thread; see `Driver`."""
+
+    def now(self) -> float: ...
+    def call(self, command: Callable[[float], object]) -> None: ...
+    def post(self, command: Callable[[float], object]) -> None: ...
+    def close(self) -> None: ...
+
+
+class Platform(Threads, Protocol):
+    """The clocks, threads and sockets of a node, which the simulator replaces. Times are in seconds."""
+
+    def now(self) -> float:
+        """Return the monotonic time."""
+
+    def wall_seconds(self) -> float:
+        """Return the Unix time."""
+
+    def start_driver(self, session: CallSession) -> SessionDriver:
+        """Run a session in a new thread."""
+
+
+class RaftPeer(Protocol):
+    """The part of `ZmqRaft` that a node uses."""
+
+    @property
+    def error(self) -> BaseException | None: ...
+    @property
+    def is_admitted(self) -> bool: ...
+    def on(self, event: str, callback: Callable[..., object]) -> object: ...
+    def start(self) -> None: ...
+    def close(self) -> None: ...
+    def compact(self, *, force: bool) -> Future[int]: ...
+
+
+@dataclass(frozen=True)
+class NodeConfig:
+    """Who a node is, and how it reaches the cluster."""
+
+    id: str
+    #: Canonical URLs of members, by id.
+    peers: Mapping[str, str]
+    secret: bytes
+    #: Builds the peer of a member, or None for an observer. The function says whether to give up. If another process
+    #: holds the data directory, it raises a ConfigurationError whose cause is a BlockingIOError.
+    open_peer: Callable[[Member, Callable[[], bool]], RaftPeer] | None = None
+    #: URLs by id that override those that the cluster advertises.
+    local_urls: Mapping[str, str] = field(default_factory=dict)
+    limits: ObjectLimits = field(default_factory=ObjectLimits)
+
+
+class Node:
+    """A replica of the objects in ``catalog``, and what keeps it up to date. Thread-safe."""
+
+    def __init__(self, config: NodeConfig, catalog: Catalog, platform: Platform) -> None:
+        self.id = config.id
+        self.catalog = catalog
+        self.platform = platform
+        self.phase = Phase.NEW
+        self.source = Source.OBSERVER if config.open_peer is None else Source.STANDBY
+        #: The replica that the application reads.
+        self.replica = Replica(config.id, self._on_change)
+        #: The state machine and its peer, once this process is the member.
+        self.member: Member | None = None
+        self.peer: RaftPeer | None = None
+        #: Completes when the node has caught up for the first time, or has stopped before that.
+        self.started: Future[None] = Future()
+        self.started.set_running_or_notify_cancel()
+        #: Called in any thread after the state, the route or the phase has changed.
+        self.on_change: Callable[[], None] = lambda: None
+        #: Called in the peer's thread with the id of a new leader, or None, and the reason.
+        self.on_leader: Callable[[str | None, str], None] = lambda leader_id, reason: None
+        self._config = config
+        self._opened: tuple[Member, RaftPeer] | None = None
+        self._lock = threading.Lock()
+        self._error: BaseException | None = None
+        self._session = self.new_session()
+        self._driver: SessionDriver | None = None
+        # The tasks that a change of the route or a failure of the replica wakes, and what they last reacted to.
+        self._reactive: list[Task] = []
+        self._seen: tuple[Route | None, int] = (None, 0)
+        self._contact_at = -math.inf
+
+    def new_session(self) -> CallSession:
+        """Return a session for requests to the leader. Its owner must pass it each new `route`."""
+        config = self._config
+        peers: list[tuple[str | None, str]] = [*{**config.peers, **config.local_urls}.items()]
+        session = CallSession(peers, config.secret, config.id, follows_bootstrap=True)
+        session.local_urls = dict(config.local_urls)
+        return session
+
+    @property
+    def route(self) -> Route | None:
+        """The member's view of the cluster, or None if this process is not the member."""
+        member = self.member
+        return None if member is None else member.route
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node has caught up, has a healthy replica, and is in contact with a leader."""
+        if self.phase is not Phase.RUNNING or not self.started.done() or self.replica.failure is not None:
+            return False
+        if (route := self.route) is not None:
+            return route.leader_id is not None
+        return self.platform.now() < self._contact_at + _CONTACT_TIMEOUT
+
+    @property
+    def error(self) -> Exception | None:
+        """Why the node cannot be used, or None while it is running."""
+        if self.phase is Phase.RUNNING:
+            return None
+        if self._error is not None:
+            error = PeerFailedError(f"the peer has failed: {self._error}")
+            error.__cause__ = self._error
+            return error
+        if self.phase is Phase.NEW:
+            return ClosedError("the peer is not started; use it in a `with` or `async with` block")
+        return ClosedError("the peer is closed")
+
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
+
+    def claim_start(self) -> None:
+        """Enter the running phase. Raises ClosedError if the node was already started or closed."""
+        with self._lock:
+            if self.phase is not Phase.NEW:
+                raise ClosedError("this peer was already started or closed; create a new one, with new objects")
+            self.phase = Phase.RUNNING
+
+    def start(self) -> None:
+        """Start after `claim_start`. Raises the errors of `build_peer` and `ZmqRaft.start`; then call `close`."""
+        if self.source is Source.STANDBY:
+            if (member := self._take_over()) is not None:
+                self.replica = member.replica
+            else:
+                # Not a warning, because this is what the workers of a web server are meant to do.
+                logger.info("%s: another process runs this peer; this one takes over when that one ends", self.id)
+        self._spawn(self._run())
+        with self._lock:
+            if (error := self.error) is not None:
+                raise error
+            self._driver = self.platform.start_driver(self._session)
+            self._session.post = self._driver.post
+        self._driver.post(self._react)
+
+    def close(self) -> None:
+        """Stop the node, and wait until its peer has released the data directory. Idempotent."""
+        self._stop(Phase.CLOSED, None)
+        if self._driver is not None:
+            self._driver.close()
+        if (opened := self._opened) is not None:
+            opened[1].close()
+        if self.peer is not None:
+            self.peer.close()
+
+    def _stop(self, phase: Phase, error: BaseException | None) -> None:
+        with self._lock:
+            if self.phase is Phase.CLOSED:
+                return
+            self._error, self.phase = self._error or error, phase
+            if not self.started.done():
+                self.started.set_exception(self.error)
+        self._on_change()
+
+    def open_peer(self, stopped: Callable[[], bool]) -> RaftPeer:
+        """Lock and open the data directory. Call this before `start` to fail instead of standing by."""
+        assert self._config.open_peer is not None
+        member = Member(self.id, self.catalog, self._config.limits, self.platform, self._on_change)
+        self._opened = (member, self._config.open_peer(member, stopped))
+        return self._opened[1]
+
+    def _take_over(self) -> Member | None:
+        """Become the member, unless another process is."""
+        try:
+            if self._opened is None:
+                self.open_peer(lambda: self.phase is not Phase.RUNNING)
+        except ConfigurationError as error:
+            if isinstance(error.__cause__, BlockingIOError):
+                return None
+            raise
+        assert self._opened is not None
+        (member, peer), self._opened = self._opened, None
+        try:
+            peer.on("leader", lambda leader_id, reason: self.on_leader(leader_id, reason))
+            peer.on("close", partial(self._on_peer_closed, peer))
+            peer.start()
+            with self._lock:
+                if self.phase is not Phase.RUNNING:
+                    raise ClosedError("the peer is closed")
+                self.member, self.peer, self.source = member, peer, Source.MEMBER
+        except BaseException:
+            peer.close()
+            raise
+        if peer.error is not None:
+            self._on_peer_closed(peer)  # It has failed before it was registered.
+        self._on_change()
+        return member
+
+    def _on_peer_closed(self, peer: RaftPeer) -> None:
+        if peer is self.peer:
+            self._stop(Phase.FAILED, peer.error)
+
+    def _on_change(self) -> None:
+        self.on_change()
+        member = self.member
+        seen = (None, 0) if member is None else (member.route, member.replica.failure_count)
+        if self._driver is not None and (seen != self._seen or self.phase is not Phase.RUNNING):
+            self._seen = seen
+            self._driver.post(self._react)
+
+    # --- background work; in the session's thread ---------------------------------------------------------------------
+
+    def _react(self, now: float) -> None:
+        if self.phase is not Phase.RUNNING:
+            self._session.close()
+        self._session.set_route(self.route, now)
+        for task in self._reactive:
+            task.wake()
+
+    def _spawn(self, routine: Routine[None]) -> Task:
+        def guarded() -> Routine[None]:
+            try:
+                yield from routine
+            except Exception as error:
+                logger.critical("%s: stopped by an error: %s", self.id, error, exc_info=error)
+                self._stop(Phase.FAILED, error)
+
+        return self._session.spawn(guarded())
+
+    def _request(self, operation: Callable[[], Operation], timeout: float = math.inf) -> Routine[Response]:
+        response: Response = yield Call.of(operation, self.platform.now() + timeout)
+        return response
+
+    def _sleep(self, seconds: float) -> Routine[None]:
+        yield self.platform.now() + seconds
+
+    def _run(self) -> Routine[None]:
+        self._spawn(self._explain_wait())
+        if self.member is None:
+            tasks = [self._spawn(self._follow(self.replica, lambda: False)), self._spawn(self._catch_up(self.replica))]
+            if self.source is Source.OBSERVER:
+                return
+            yield from self._await_takeover()
+            for task in tasks:
+                task.cancel()
+        assert self.member is not None
+        assert self.peer is not None
+        self._reactive = [self._spawn(self._report(self.member)), self._spawn(self._repair(self.member, self.peer))]
+        # The peer must not seem ready before it may vote, or a rolling deploy would replace the next disk.
+        while not self.peer.is_admitted:
+            yield from self._sleep(_CHECK_INTERVAL)
+        while not (yield from self._announce(self.member)):
+            yield from self._sleep(_CHECK_INTERVAL)
+        yield from self._catch_up(self.member.replica)
+
+    def _await_takeover(self) -> Routine[None]:
+        logged = ""
+        while self.member is None:
+            yield from self._sleep(_TAKEOVER_INTERVAL)
+            try:
+                self._take_over()
+            except Exception as error:
+                if str(error) != logged and self.phase is Phase.RUNNING:
+                    logged, cause = str(error), None if isinstance(error, ZmqRaftError) else error
+                    logger.error("%s: cannot take over: %s", self.id, logged, exc_info=cause)
+        logger.warning("%s: this process has taken over the peer", self.id)
+
+    def _explain_wait(self) -> Routine[None]:
+        logged = None
+        while True:
+            yield from self._sleep(_WARNING_DELAY)
+            if self.started.done():
+                return
+            # A peer that is not admitted logs its own reason, and so does the member on behalf of a standby worker.
+            is_explained = self.source is Source.STANDBY or (self.peer is not None and not self.peer.is_admitted)
+            if not is_explained and (problem := self._session.explain()) not in (None, logged):
+                logged = problem
+                logger.warning("%s: waiting for a majority: %s", self.id, problem)
+
+    def _catch_up(self, replica: Replica) -> Routine[None]:
+        """Show a replica to the application once it has everything that was committed before now."""
+        position: Position | None = None
+        while position is None or not replica.state.position.covers(position):
+            try:
+                # Ask again while the origins differ, since the cluster may have been bootstrapped again.
+                if position is None or replica.state.position.origin not in (b"", position.origin):
+                    position = (yield from self._request(partial(Queries, []))).position
+                    continue
+            except (AccessDeniedError, ReplicaFailedError) as error:
+                self._stop(Phase.FAILED, error)
+                return
+            yield from self._sleep(_CHECK_INTERVAL)
+        self.replica = replica
+        self._report_orphans()
+        self.on_change()
+        with self._lock:
+            if not self.started.done():
+                self.started.set_result(None)
+
+    def _report_orphans(self) -> None:
+        is_member = self.source is not Source.OBSERVER
+        found = migration.orphans(self.catalog, self.replica.state.store, expects_all_objects=is_member)
+        if self.member is not None:
+            self.member.orphans = found
+        if found:
+            logger.warning(
+                "%s: this code lacks stored data: %s. The data is kept. If it was renamed, restore the name, or raise "
+                "`version` and move it in upgrade(). To delete an object, call drop(). If newer code has added it, "
+                "nothing is wrong",
+                self.id,
+                ", ".join(found),
+            )
+
+    def _announce(self, member: Member) -> Routine[bool]:
+        """Report this member's clock and code to the leader. Return False if that should be retried at once."""
+        if member.route is None or not member.route.is_voter:
+            return True
+        try:
+            yield from self._request(
+                lambda: Announce(self.id, int(self.platform.wall_seconds() * 1e6), member.manifest), REPORT_INTERVAL
+            )
+        except RequestError as error:
+            logger.debug("%s: cannot report to the leader: %s", self.id, error)
+            return not isinstance(error, RequestTimeoutError)
+        return True
+
+    def _report(self, member: Member) -> Routine[None]:
+        while True:
+            route = member.route
+            if (yield from self._announce(member)) and route is member.route:
+                yield from self._sleep(REPORT_INTERVAL)
+
+    def _repair(self, member: Member, peer: RaftPeer) -> Routine[None]:
+        """Whenever the replica has failed, follow the leader until the local log can continue."""
+        while True:
+            while not member.has_failed:
+                yield math.inf
+            yield from self._follow(member.replica, lambda: member.is_current)
+            logger.warning("%s: repaired the objects with a copy from the leader", self.id)
+            # Otherwise, a restart could replay the same failure. This fails while the replica is ahead of the log.
+            is_compacted = False
+            while not is_compacted and not member.has_failed:
+                compaction = peer.compact(force=True)
+                while not compaction.done():
+                    yield from self._sleep(_CHECK_INTERVAL)
+                if not (is_compacted := compaction.exception() is None):
+                    yield from self._sleep(_RETRY_DELAY)
+
+    def _follow(self, replica: Replica, is_done: Callable[[], bool]) -> Routine[None]:
+        """Feed a replica from the leader."""
+        needs_state, logged = True, ""
+        while not is_done():
+            try:
+                if needs_state or replica.failure is not None:
+                    needs_state = not (yield from self._copy_state(replica))
+                    continue
+                position, store = replica.state
+                response = yield from self._request(partial(ReadEntries, position.log_index, store.entry_id))
+                self._contact_at = self.platform.now()
+                needs_state = response.value is None or response.position.origin != position.origin
+                if response.value and not needs_state:
+                    replica.apply(unpack(position.log_index + 1, *response.value))
+            except (RequestError, CorruptionError, RemoteProtocolError) as error:
+                if str(error) != logged:
+                    logged = str(error)
+                    logger.error("%s: cannot follow the leader: %s", self.id, error)
+                yield from self._sleep(_RETRY_DELAY)
+
+    def _copy_state(self, replica: Replica) -> Routine[bool]:
+        """Replace the state of a replica with the leader's. Return False if the leader no longer has that snapshot."""
+        loader, index = SnapshotLoader(), replica.state.position.log_index
+        first: Position | None = None
+        while True:
+            _, value, position = yield from self._request(partial(ReadState, index, loader.cursor))
+            if value is None or position != (first := first or position):
+                return False
+            loader.feed(value[0])
+            index = position.log_index
+            if value[1]:
+                self._contact_at = self.platform.now()
+                replica.replace(State(position, loader.finish()), force=True)
+                return True

@@ -1,0 +1,79 @@
+"""One copy of the committed state, which follows the log and verifies every entry."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from zmqraft.errors import ReplicaFailedError
+from zmqraft.protocol import EntryBatch, EntryType
+from zmqraft.replicated.node.messages import Position
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.records import Store
+
+logger = logging.getLogger(__name__)
+
+
+class State(NamedTuple):
+    """The store after the entry at a position."""
+
+    position: Position = Position()
+    store: Store = Store({})
+
+
+class Replica:
+    """Applies committed entries. Thread-safe: during a repair, they come from the local log and from the leader.
+
+    ``on_change`` is called after ``state`` or ``failure`` has changed, in the thread that changed it.
+    """
+
+    def __init__(self, name: str, on_change: Callable[[], None]) -> None:
+        #: The latest verified state.
+        self.state = State()
+        #: Why no entry can be applied until the state is replaced, or None.
+        self.failure: str | None = None
+        self.failure_count = 0
+        self._name = name
+        self._on_change = on_change
+        self._lock = threading.Lock()
+
+    def apply(self, batch: EntryBatch, known: Mapping[tuple[int, int], Store] = {}) -> None:
+        """Apply the new entries of a batch. Do nothing after a failure, or if earlier entries are missing.
+
+        ``known`` holds the stores that the local executor has already computed, by term and index.
+        """
+        with self._lock:
+            (_, term, index), store = self.state
+            if self.failure is not None or not batch.first_index <= index + 1 <= batch.last_index:
+                return
+            try:
+                for offset in range(index + 1 - batch.first_index, len(batch)):
+                    entry_term = batch.term(offset)
+                    if batch.type(offset) == EntryType.STATE:
+                        computed = known.get((entry_term, index + 1))
+                        store = computed or entries.apply(store, entry_term, batch.payload(offset))
+                    term, index = entry_term, index + 1
+            except ReplicaFailedError as error:
+                self._record_failure(f"cannot apply entry {index + 1}: {error}")
+            self.state = State(Position(store.origin, term, index), store)
+        self._on_change()
+
+    def replace(self, state: State, *, force: bool) -> None:
+        """Install a snapshot. Without ``force``, ignore one that is older than the current state."""
+        with self._lock:
+            if not force and state.position.log_index < self.state.position.log_index:
+                return
+            self.state, self.failure = state, None
+        self._on_change()
+
+    def fail(self, reason: str) -> None:
+        """Stop applying entries until the state is replaced."""
+        with self._lock:
+            self._record_failure(reason)
+        self._on_change()
+
+    def _record_failure(self, reason: str) -> None:
+        self.failure, self.failure_count = reason, self.failure_count + 1
+        logger.error("%s: %s; the objects stay at their last state until the leader's is copied", self._name, reason)

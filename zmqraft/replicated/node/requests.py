@@ -1,0 +1,528 @@
+"""The caller's side of every request for replicated objects, whether from a `Peer`, an `Observer` or a `Client`.
+
+`CallSession` is sans-I/O, and is driven like any `ClientSession`. Each call has one record and one deadline. The calls
+of one iteration form a batch, which is retried as a whole until the leader responds. If the leader is this process, the
+batch goes to it directly.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+from zmqraft.client.session.requests import ClusterInfo, Request, RequestContext
+from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import ClosedError, OutcomeUnknownError, RemoteProtocolError, RequestTimeoutError
+from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.messages import (
+    BATCH_SIZE,
+    CALLS_MAX,
+    POSTPONED,
+    SKIPPED,
+    Commands,
+    OpenSession,
+    Operation,
+    Position,
+    Queries,
+    Response,
+    Status,
+    decode_refusal,
+    decode_response,
+    encode_request,
+)
+
+_T = TypeVar("_T")
+
+#: The number of batches in flight, for commands and queries each. Each batch of commands needs a session of its own.
+_BATCHES_MAX: Final = 4
+#: Seconds after which an idle session is not used again. It may have expired, which would make a retry ambiguous.
+_SESSION_IDLE_MAX: Final = 300.0
+#: Seconds before a postponed call is submitted again.
+_RETRY_DELAY: Final = 0.1
+#: Minimum seconds between two sweeps for expired deadlines.
+_SWEEP_INTERVAL: Final = 0.005
+_RPC_TIMEOUT: Final = 0.5
+_GRACE_DELAY: Final = 0.1
+_MEMBERS_INTERVAL: Final = 10.0
+
+
+class Sink(Protocol):
+    """Receives the outcome of a call, like a future. It is done early if the caller has given up."""
+
+    def done(self) -> bool: ...
+    def set_result(self, result: Any, /) -> None: ...
+    def set_exception(self, exception: BaseException, /) -> None: ...
+
+
+class Kind(enum.Enum):
+    """How a call is sent."""
+
+    COMMAND = enum.auto()
+    QUERY = enum.auto()
+    #: Alone, as the `Operation` that `Call.operation` returns at each attempt. The result is the `Response`.
+    OPERATION = enum.auto()
+
+
+class Call:
+    """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
+
+    __slots__ = ("arguments", "deadline", "key", "kind", "name", "operation", "reason", "sink")
+
+    sink: Sink
+    operation: Callable[[], Operation]
+
+    def __init__(self, kind: Kind, name: str, arguments: bytes, key: bytes | None, deadline: float) -> None:
+        self.kind = kind
+        self.name = name
+        self.arguments = arguments
+        self.key = key
+        self.deadline = deadline
+        #: Why the leader has postponed the call, if it has.
+        self.reason: str | None = None
+
+    @classmethod
+    def of(cls, operation: Callable[[], Operation], deadline: float = math.inf) -> Call:
+        """Return a call that is sent alone."""
+        call = cls(Kind.OPERATION, "the request", b"", None, deadline)
+        call.operation = operation
+        return call
+
+
+#: Background work in the session's thread. It yields a call and receives its outcome, or yields the time until which it
+#: sleeps, unless `Task.wake` is called earlier.
+Routine: TypeAlias = Generator[Call | float, Any, _T]
+
+
+class Task:
+    """A running `Routine`. Use it only in the session's thread. An exception from the routine ends the session."""
+
+    def __init__(self, session: CallSession, routine: Routine[None]) -> None:
+        self._session = session
+        self._routine = routine
+        self._is_done = False
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def cancel(self) -> None:
+        """End the routine where it waits."""
+        self._is_done = True
+        self._session.sleeping.pop(self, None)
+
+    def wake(self) -> None:
+        """End the current sleep, if any."""
+        if self in self._session.sleeping:
+            self._session.sleeping[self] = -math.inf
+
+    def set_result(self, result: Any, /) -> None:
+        self._resume(partial(self._routine.send, result))
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._resume(partial(self._routine.throw, exception))
+
+    def _resume(self, resume: Callable[[], Call | float]) -> None:
+        if self._is_done or self._session.closed:
+            return
+        try:
+            step = resume()
+        except StopIteration:
+            self._is_done = True
+            return
+        if isinstance(step, Call):
+            step.sink = self
+            self._session.submit(step)
+        elif not self._is_done:
+            self._session.sleeping[self] = step
+
+
+@dataclass(slots=True)
+class _Lane:
+    """An open client session."""
+
+    id: bytes
+    number: int
+    used_at: float
+
+
+class _Rpc(Request):
+    """One message and its calls."""
+
+    __slots__ = ("_session", "attempts", "calls", "is_local", "lane", "operation")
+
+    def __init__(self, session: CallSession, operation: Callable[[], Operation], calls: list[Call]) -> None:
+        super().__init__([b""], self)
+        self._session = session
+        self.operation = operation
+        self.calls = calls
+        self.lane: _Lane | None = None
+        #: The number of transmissions that a leader may have run.
+        self.attempts = 0
+        self.is_local = False
+
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        message_type, frames = encode_request(self.operation())
+        self.frames = [self.id, message_type, session.secret, *frames]
+        self.attempts += 1
+        return True
+
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
+        self._session.on_response(self, decode_response(frames), now)
+
+    def set_result(self, result: Any, /) -> None:
+        raise AssertionError("responses go to CallSession.on_response")
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._session.on_refusal(self, exception)
+
+
+class CallSession(ClientSession):
+    """Sends calls to the leader.
+
+    Args:
+        peers: Seed peers, as pairs of id (or None) and canonical URL.
+        secret: The cluster secret.
+        member_id: The id of the member that this process is or may become.
+        follows_bootstrap: Whether to switch to a new cluster that the same members have bootstrapped.
+    """
+
+    def __init__(
+        self,
+        peers: Sequence[tuple[str | None, str]],
+        secret: bytes,
+        member_id: str | None = None,
+        *,
+        follows_bootstrap: bool = False,
+    ) -> None:
+        super().__init__(
+            peers, secret=secret, timeout=_RPC_TIMEOUT, grace_delay_s=_GRACE_DELAY, members_interval_s=_MEMBERS_INTERVAL
+        )
+        #: Runs a function in the session's thread, from any thread. Required for `set_route`.
+        self.post: Callable[[Callable[[float], object]], None]
+        #: If set, a call only completes once this returns a position that covers it, so that local reads include it.
+        self.applied: Callable[[], Position] | None = None
+        #: When each sleeping task wakes up.
+        self.sleeping: dict[Task, float] = {}
+        # Completed calls and their results, which wait for the local replica to reach a position.
+        self._unapplied: deque[tuple[Position, list[tuple[Call, Any]]]] = deque()
+        self._seeds = peers
+        self._member_id = member_id
+        self._follows_bootstrap = follows_bootstrap
+        self._members: set[tuple[str, str]] = set()
+        self._route: Route | None = None
+        self._queues: dict[Kind, deque[Call]] = {kind: deque() for kind in Kind}
+        self._postponed: deque[tuple[float, Call]] = deque()
+        self._rpcs: dict[_Rpc, None] = {}
+        # The batches of queries in flight, the number of lanes, those that are idle, and the request for another one.
+        self._query_count = self._lane_count = 0
+        self._idle_lanes: list[_Lane] = []
+        self._opening: _Rpc | None = None
+        self._has_work = False
+        self._sweep_at = math.inf
+        self._close_error: Exception = ClosedError("the client is closed")
+
+    # --- inputs -------------------------------------------------------------------------------------------------------
+
+    def submit(self, call: Call, _now: float = 0.0, *, is_urgent: bool = False) -> None:
+        """Queue a call for the next `tick`. An urgent one overtakes the calls that are not sent yet."""
+        if self.closed:
+            _fail(call, self._close_error)
+            return
+        queue = self._queues[call.kind]
+        (queue.appendleft if is_urgent else queue.append)(call)
+        self._has_work = True
+        if call.deadline < self._sweep_at:
+            self._sweep_at = call.deadline
+
+    def spawn(self, routine: Routine[None]) -> Task:
+        """Start a routine in the next `tick`."""
+        task = Task(self, routine)
+        self.sleeping[task] = -math.inf
+        return task
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `on_applied` may have calls to complete. Thread-safe."""
+        return bool(self._unapplied)
+
+    def set_route(self, route: Route | None, now: float) -> None:
+        """Follow the local member's view of the cluster."""
+        if route is self._route or route is None or self.closed:
+            return
+        is_first, self._route = self._route is None, route
+        if is_first:
+            self.set_seeds([seed for seed in self._seeds if seed[0] != self._member_id], now)
+        self.cluster_id = route.cluster_id
+        if route.submit is None:
+            self.follow(route.leader_id, [*route.urls.items()], now)
+            return
+        for rpc in [rpc for rpc in self._rpcs if not rpc.is_local]:
+            self._remove(rpc)
+            self._send(rpc, now)
+
+    def on_applied(self) -> None:
+        """Complete the calls that local reads now include."""
+        if self._unapplied and self.applied is not None:
+            applied, waiting = self.applied(), self._unapplied
+            self._unapplied = deque(each for each in waiting if not applied.covers(each[0]))
+            for position, outcomes in waiting:
+                if applied.covers(position):
+                    _resolve(outcomes)
+
+    def tick(self, now: float) -> None:
+        if now >= self._sweep_at:
+            self._sweep(now)
+        while self._postponed and self._postponed[0][0] <= now:
+            self.submit(self._postponed.popleft()[1])
+        for task in [task for task, wake_at in self.sleeping.items() if wake_at <= now] if self.sleeping else ():
+            if self.sleeping.pop(task, None) is not None:
+                task.set_result(None)
+        if self._has_work:
+            self._has_work = False
+            self._flush(now)
+        super().tick(now)
+
+    def next_time(self) -> float | None:
+        if self._has_work:
+            return -math.inf
+        inherited = super().next_time()
+        retry_at = self._postponed[0][0] if self._postponed else math.inf
+        earliest = min(self._sweep_at, retry_at, math.inf if inherited is None else inherited, *self.sleeping.values())
+        return None if earliest == math.inf else earliest
+
+    def close(self, error: Exception | None = None) -> None:
+        if self.closed:
+            return
+        self.closed, self._close_error = True, error or self._close_error
+        calls = [call for call, _ in self._pending()]
+        for queue in self._queues.values():
+            queue.clear()
+        self._postponed, self._rpcs, self._unapplied, self.sleeping = deque(), {}, deque(), {}
+        self._has_work, self._sweep_at = False, math.inf
+        super().close(error)
+        for call in calls:
+            _fail(call, self._close_error)
+
+    # --- peers --------------------------------------------------------------------------------------------------------
+
+    def learn(self, peers: Sequence[tuple[str, str]]) -> None:
+        self._members = {*peers}
+        # A peer never dials itself.
+        super().learn([peer for peer in peers if self._route is None or peer[0] != self._member_id])
+
+    def _is_other_cluster(self, info: ClusterInfo) -> bool:
+        if self._follows_bootstrap and self._route is None and info.cluster_id and {*info.peers} == self._members:
+            self.cluster_id = info.cluster_id
+        return super()._is_other_cluster(info)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _flush(self, now: float) -> None:
+        commands, queries, singles = self._queues.values()
+        while commands and self._idle_lanes:
+            lane = self._idle_lanes[-1]
+            if now >= lane.used_at + _SESSION_IDLE_MAX:
+                self._idle_lanes.pop()
+                self._lane_count -= 1
+            elif calls := _take_batch(commands):
+                lane.number += 1
+                member_id = None if self._route is None else self._member_id
+                batch = Commands(lane.id, lane.number, member_id, _invocations(calls))
+                self._start(partial(_identity, batch), calls, now).lane = self._idle_lanes.pop()
+        if commands and self._opening is None and self._lane_count < _BATCHES_MAX:
+            self._opening = self._start(OpenSession, [], now)
+        while queries and self._query_count < _BATCHES_MAX:
+            if calls := _take_batch(queries):
+                self._query_count += 1
+                self._start(partial(Queries, _invocations(calls)), calls, now)
+        while singles:
+            if not (call := singles.popleft()).sink.done():
+                self._start(call.operation, [call], now)
+
+    def _start(self, operation: Callable[[], Operation], calls: list[Call], now: float) -> _Rpc:
+        rpc = _Rpc(self, operation, calls)
+        self._rpcs[rpc] = None
+        self._send(rpc, now)
+        return rpc
+
+    def _send(self, rpc: _Rpc, now: float) -> None:
+        route = self._route
+        rpc.is_local = route is not None and route.submit is not None
+        if route is not None and route.submit is not None:
+            rpc.attempts += 1
+            route.submit(rpc.operation(), lambda frame: self.post(partial(self._on_local_response, rpc, frame)))
+            return
+        was_idle = self.url is None
+        self.start(rpc, now)
+        if was_idle and route is not None:
+            self.follow(route.leader_id, [*route.urls.items()], now)
+
+    # --- responses ----------------------------------------------------------------------------------------------------
+
+    def _on_local_response(self, rpc: _Rpc, frame: bytes, now: float) -> None:
+        if rpc in self._rpcs:
+            self.on_response(rpc, decode_response([frame]), now)
+
+    def on_response(self, rpc: _Rpc, response: Response, now: float) -> None:
+        """Handle the response to a message. Raises RemoteProtocolError if it is malformed."""
+        status, value, position = response
+        if status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
+            rpc.attempts -= status is Status.NOT_LEADER
+            if rpc.is_local:
+                self._send(rpc, now)
+            else:
+                self.on_not_leader(rpc, value if isinstance(value, str) else None, now)
+        elif status is Status.REFUSED:
+            self.on_refusal(rpc, decode_refusal(value))
+        elif status is Status.SESSION_EXPIRED:
+            rpc.lane, self._lane_count = None, self._lane_count - 1
+            if rpc.attempts > 1:
+                self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
+            else:
+                self._retire(rpc)
+                self._queues[Kind.COMMAND].extendleft(reversed(rpc.calls))
+        elif rpc is self._opening:
+            self._lane_count += 1
+            rpc.lane = _Lane(value, 0, now)
+            self._retire(rpc)
+        elif rpc.calls[0].kind is Kind.OPERATION:
+            self._retire(rpc)
+            self._complete(position, [(rpc.calls[0], response)])
+        else:
+            self._on_results(rpc, value, position, now)
+
+    def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
+        if not isinstance(results, tuple) or len(results) != len(rpc.calls):
+            raise RemoteProtocolError("the response does not have one result per call")
+        if rpc.lane is not None:
+            rpc.lane.used_at = now
+        self._retire(rpc)
+        outcomes, skipped = [], []
+        for call, result in zip(rpc.calls, results, strict=True):
+            if result == SKIPPED:
+                skipped.append(call)
+            elif result.startswith(POSTPONED):
+                call.reason = result[1:].decode()
+                self._postponed.append((now + _RETRY_DELAY, call))
+            else:
+                outcomes.append((call, result))
+        self._queues[rpc.calls[0].kind].extendleft(reversed(skipped))
+        self._complete(position, outcomes)
+
+    def _complete(self, position: Position, outcomes: list[tuple[Call, Any]]) -> None:
+        if self.applied is None:
+            _resolve(outcomes)
+        else:
+            # Register before checking, because the replica's thread only reports to a session that is waiting.
+            self._unapplied.append((position, outcomes))
+            self.on_applied()
+
+    def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
+        """Fail the calls of a message whose latest attempt was not run."""
+        if rpc not in self._rpcs:
+            return
+        calls = rpc.calls
+        if rpc is self._opening:
+            calls, self._queues[Kind.COMMAND] = [*self._queues[Kind.COMMAND]], deque()
+        self._retire(rpc)
+        for call in calls:
+            is_ambiguous = call.kind is Kind.COMMAND and rpc.calls and rpc.attempts > 1
+            cause = f"an earlier attempt got no response ({error})"
+            _fail(call, _outcome_unknown(call, cause) if is_ambiguous else error)
+
+    def _retire(self, rpc: _Rpc) -> None:
+        self._remove(rpc)
+        del self._rpcs[rpc]
+        self._has_work = True
+        if rpc is self._opening:
+            self._opening = None
+        if rpc.lane is not None:
+            self._idle_lanes.append(rpc.lane)
+        elif rpc.calls and rpc.calls[0].kind is Kind.QUERY:
+            self._query_count -= 1
+
+    # --- deadlines ----------------------------------------------------------------------------------------------------
+
+    def _pending(self) -> Iterator[tuple[Call, str | None]]:
+        """Yield every call. If it may have taken effect, also yield what it is waiting for."""
+        for queue in self._queues.values():
+            yield from ((call, None) for call in queue)
+        yield from ((call, None) for _, call in self._postponed)
+        for rpc in self._rpcs:
+            yield from ((call, "the leader did not respond in time" if rpc.attempts else None) for call in rpc.calls)
+        for _, outcomes in self._unapplied:
+            yield from ((call, "the local replica did not catch up in time") for call, _ in outcomes)
+
+    def _sweep(self, now: float) -> None:
+        """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
+        pending = [(call, waiting) for call, waiting in self._pending() if not call.sink.done()]
+        overdue = [(call, waiting) for call, waiting in pending if call.deadline <= now]
+        deadline = min((call.deadline for call, _ in pending if call.deadline > now), default=math.inf)
+        self._sweep_at = max(deadline, now + _SWEEP_INTERVAL)
+        problem = self.explain() if overdue and (self._route is None or self._route.submit is None) else None
+
+        def is_live(call: Call) -> bool:
+            return call.deadline > now and not call.sink.done()
+
+        # Drop the calls first, because the sinks may submit new ones.
+        for kind, queue in self._queues.items():
+            self._queues[kind] = deque(filter(is_live, queue))
+        self._postponed = deque(each for each in self._postponed if is_live(each[1]))
+        self._unapplied = deque(each for each in self._unapplied if any(is_live(call) for call, _ in each[1]))
+        for rpc in [*self._rpcs]:
+            if not any(map(is_live, self._queues[Kind.COMMAND] if rpc is self._opening else rpc.calls)):
+                self.cancel(rpc)
+                self._retire(rpc)
+        for call, waiting in overdue:
+            _fail(call, _timeout(call, waiting, call.reason or problem))
+
+
+def _identity(value: _T) -> _T:
+    return value
+
+
+def _take_batch(queue: deque[Call]) -> list[Call]:
+    calls: list[Call] = []
+    size = 0
+    while queue and len(calls) < CALLS_MAX and (not calls or size + len(queue[0].arguments) <= BATCH_SIZE):
+        if not (call := queue.popleft()).sink.done():
+            calls.append(call)
+            size += len(call.arguments)
+    return calls
+
+
+def _invocations(calls: list[Call]) -> list[tuple[str, bytes | None, bytes]]:
+    return [(call.name, call.key, call.arguments) for call in calls]
+
+
+def _resolve(outcomes: list[tuple[Call, Any]]) -> None:
+    for call, result in outcomes:
+        if not call.sink.done():
+            call.sink.set_result(result)
+
+
+def _fail(call: Call, error: BaseException) -> None:
+    if not call.sink.done():
+        call.sink.set_exception(error)
+
+
+def _outcome_unknown(call: Call, cause: str) -> OutcomeUnknownError:
+    remedy = "retry it with the same idempotency key" if call.key else "calls with an idempotency_key can be retried"
+    return OutcomeUnknownError(f"{call.name} may or may not take effect: {cause}; {remedy}")
+
+
+def _timeout(call: Call, waiting: str | None, problem: str | None) -> RequestTimeoutError:
+    detail = "" if problem is None else f" ({problem})"
+    error: RequestTimeoutError
+    if call.kind is Kind.COMMAND and waiting is not None:
+        error = _outcome_unknown(call, waiting + detail)
+    elif call.kind is Kind.COMMAND:
+        error = RequestTimeoutError(f"{call.name} timed out before it was run, so nothing was changed{detail}")
+    else:
+        error = RequestTimeoutError(f"{call.name or 'refresh()'} timed out: {waiting or 'no leader responded'}{detail}")
+    error.problem = problem
+    return error

@@ -1,0 +1,110 @@
+"""The records that make a call take effect at most once: client sessions and idempotency keys.
+
+A session (Raft thesis, §6.3) has one batch of calls in flight, and its record holds the results of the latest batch. A
+retry gets those results. A batch of an unknown session is never run, because it may be the retry of an expired one.
+
+Both kinds of records start with the cluster time of their last write.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgpack
+
+from zmqraft.errors import IdempotencyKeyError
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.store.records import Space, WriteSet
+
+#: `Session` by id.
+SESSIONS: Final = "#sessions"
+#: By the hash of an idempotency key, oldest first: the hash of the call, and its result.
+KEYS: Final = "#idempotency"
+
+_TIME_SIZE: Final = 8
+_HASH_SIZE: Final = 16
+#: The quota for the results in all sessions, in bytes.
+_SESSIONS_SIZE_MAX: Final = 64 * 1024 * 1024
+#: When sessions exceed a quota, they are evicted down to this fraction of it.
+_EVICTION_TARGET: Final = 0.9
+
+
+class Session(NamedTuple):
+    """The latest batch of a session."""
+
+    #: The public key of the caller, or "" without keys.
+    owner: str
+    number: int = 0
+    results: list[bytes] | None = None
+
+
+def _written_us(record: bytes | None) -> int:
+    return int.from_bytes((record or b"")[:_TIME_SIZE])
+
+
+def read_session(sessions: Space, session_id: bytes) -> Session | None:
+    """Return a session, or None if it has expired."""
+    record = sessions.get(session_id)
+    return None if record is None else Session(*msgpack.unpackb(record[_TIME_SIZE:]))
+
+
+def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us: int, limits: ObjectLimits) -> None:
+    """Store a session, and evict others if the sessions exceed a quota."""
+    writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + msgpack.packb(session))
+    if _usage(writes.space(SESSIONS), limits) > 1:
+        for _, key in sorted((_written_us(record), key) for key, record in writes.space(SESSIONS).items()):
+            if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
+                writes.put(SESSIONS, key, None)
+
+
+def _usage(sessions: Space, limits: ObjectLimits) -> float:
+    return max(sessions.length / limits.session_count, sessions.size / _SESSIONS_SIZE_MAX)
+
+
+def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) -> bool:
+    """Delete up to ``count_max`` expired idempotency keys, and then the idle sessions. Return whether it is done."""
+    keys = writes.space(KEYS)
+    for key in keys.keys():  # noqa: SIM118
+        if _written_us(keys.get(key)) + limits.idempotency_ttl * 1e6 > now_us:
+            break
+        if len(writes.writes) >= count_max:
+            return False
+        writes.put(KEYS, key, None)
+    cutoff_us = now_us - limits.session_ttl * 1e6
+    idle = (key for key, record in writes.space(SESSIONS).items() if _written_us(record) <= cutoff_us)
+    for key in islice(idle, count_max):
+        writes.put(SESSIONS, key, None)
+    return True
+
+
+def _hash(name: str, arguments: bytes) -> bytes:
+    return hashlib.blake2b(name.encode() + b"\0" + arguments, digest_size=_HASH_SIZE).digest()
+
+
+def recall(keys: Space, key: bytes, name: str, arguments: bytes, limits: ObjectLimits) -> bytes | None:
+    """Return the result of the first successful call with an idempotency key, or None if the call must run.
+
+    Raises:
+        IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
+    """
+    if (record := keys.get(key)) is None:
+        if keys.size >= limits.idempotency_size:
+            raise IdempotencyKeyError(
+                f"{name} was not run: the idempotency keys have exhausted their quota of {limits.idempotency_size} "
+                "bytes; raise ObjectLimits.idempotency_size, or lower idempotency_ttl"
+            )
+        return None
+    if not record.startswith(_hash(name, arguments), _TIME_SIZE):
+        raise IdempotencyKeyError(
+            f"{name} was not run: its idempotency key was already used for another command or other arguments"
+        )
+    return record[_TIME_SIZE + _HASH_SIZE :]
+
+
+def remember(writes: WriteSet, key: bytes, name: str, arguments: bytes, result: bytes, now_us: int) -> None:
+    """Store the result of a successful call with an idempotency key."""
+    if KEYS not in writes.spaces:
+        writes.add((KEYS, None, True))
+    writes.put(KEYS, key, now_us.to_bytes(_TIME_SIZE) + _hash(name, arguments) + result)

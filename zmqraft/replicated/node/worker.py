@@ -1,0 +1,139 @@
+"""Runs application code on a thread of its own, with a time limit.
+
+The logic around that code is a generator, which yields a `Job` for each piece of application code. A suspended
+generator can be resumed on any thread. So when a job exceeds its limit, the worker abandons the thread and resumes the
+generator on a new one. The simulator drives the same generators in virtual time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import math
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Generator
+from itertools import dropwhile
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+_T = TypeVar("_T")
+
+#: The files whose frames precede those of the application in a job's stack.
+_OUTER_FILES = ("threading.py", "worker.py", "invoker.py", "transaction.py", "executor.py")
+
+
+class Job(NamedTuple):
+    """A call of application code. The function must not raise."""
+
+    function: Callable[[], Any]
+    #: The time limit, in seconds.
+    timeout: float
+
+
+class Aborted(NamedTuple):
+    """The outcome of a job that exceeded its time limit."""
+
+    #: Where its thread was at that time.
+    stack: str
+
+
+#: Yields a job, and receives its return value or `Aborted`. Or yields the monotonic time until which it is idle, unless
+#: `Worker.wake` is called earlier.
+Steps: TypeAlias = Generator[Job | float, Any, _T]
+
+
+class Worker(Protocol):
+    """Drives one generator of `Steps`."""
+
+    @property
+    def abandoned_count(self) -> int:
+        """The number of abandoned threads that are still running."""
+
+    def wake(self) -> None:
+        """End the current or next idle wait."""
+
+    def check(self, now: float) -> float | None:
+        """Abort an overdue job. Return when to check again, or None once the worker has no thread left."""
+
+    def stop(self) -> None:
+        """Resume the generator no more. A running job continues until it returns or is aborted."""
+
+
+class _Interrupt(BaseException):
+    """Raised in an abandoned thread."""
+
+
+class ThreadWorker:
+    """A `Worker` with real threads. ``on_error`` receives an exception from the generator."""
+
+    def __init__(self, name: str, steps: Steps[None], on_error: Callable[[BaseException], None]) -> None:
+        self._name = name
+        self._steps = steps
+        self._on_error = on_error
+        self._is_stopped = False
+        self._awake = threading.Lock()
+        # Holds the deadline of the running job. Whoever removes it owns the generator: the job's thread, or `check`.
+        self._claim: list[float] = []
+        self._abandoned: list[threading.Thread] = []
+        self._thread = self._start(None)
+
+    def _start(self, outcome: Aborted | None) -> threading.Thread:
+        thread = threading.Thread(target=self._run, args=(outcome,), name=self._name, daemon=True)
+        thread.start()
+        return thread
+
+    def _run(self, outcome: object) -> None:
+        try:
+            while not self._is_stopped:
+                step = self._steps.send(outcome)
+                if isinstance(step, Job):
+                    claim = self._claim = [time.monotonic() + step.timeout]
+                    outcome = step.function()
+                    if not _take(claim):
+                        return
+                else:
+                    outcome = None
+                    self._awake.acquire(timeout=min(max(step - time.monotonic(), 0), threading.TIMEOUT_MAX))
+        except _Interrupt:
+            pass
+        except BaseException as error:
+            self._on_error(error)
+
+    @property
+    def abandoned_count(self) -> int:
+        return len(self._abandoned)
+
+    def wake(self) -> None:
+        if self._awake.locked():
+            with contextlib.suppress(RuntimeError):  # another thread has just released it
+                self._awake.release()
+
+    def check(self, now: float) -> float | None:
+        claim, thread = self._claim, self._thread
+        deadline = min(claim[:], default=math.inf)
+        if deadline <= now and _take(claim):
+            frame = sys._current_frames().get(thread.ident or 0)
+            frames = [] if frame is None else traceback.extract_stack(frame)
+            inner = dropwhile(lambda each: each.filename.endswith(_OUTER_FILES), frames)
+            stack = "".join(traceback.format_list([*inner]))
+            # This ends a Python loop, but not a blocking call or a loop that catches everything.
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(_Interrupt))
+            self._abandoned.append(thread)
+            self._thread, deadline = self._start(Aborted(stack)), math.inf
+        if self._abandoned:
+            self._abandoned = [thread for thread in self._abandoned if thread.is_alive()]
+        return None if self._is_stopped and not self._abandoned and not self._thread.is_alive() else deadline
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self.wake()
+
+
+def _take(claim: list[float]) -> bool:
+    try:
+        claim.pop()
+    except IndexError:
+        return False
+    return True

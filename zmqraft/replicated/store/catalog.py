@@ -1,0 +1,94 @@
+"""The objects of an application: their definitions, and their commands and queries by name."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, TypeAlias
+
+from zmqraft.errors import shown
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.objects import Command, Method, Replicated, Timer, attributes_of, source_of
+from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.transaction import initial_state
+
+#: One object, several objects that are named after their classes, or a mapping from name to object.
+Objects: TypeAlias = Replicated | Iterable[Replicated] | Mapping[str, Replicated]
+
+
+class Target(NamedTuple):
+    """A command or query of one object."""
+
+    definition: Definition
+    path: str
+    function: Any
+
+
+def named(objects: Objects) -> dict[str, Replicated]:
+    """Return objects by name.
+
+    Raises:
+        TypeError: One is not an instance of `Replicated`.
+        ValueError: A name is invalid or ambiguous.
+    """
+    if isinstance(objects, Replicated) or not isinstance(objects, Iterable):
+        objects = [objects]
+    pairs = [*objects.items()] if isinstance(objects, Mapping) else [(type(each).__name__, each) for each in objects]
+    for name, each in pairs:
+        if not isinstance(each, Replicated):
+            raise TypeError(f"expected an instance of a Replicated subclass, such as Counter(), not {shown(each)}")
+        if not isinstance(name, str) or not name or name.startswith("#") or "." in name:
+            raise ValueError(f"the name of an object must be a string without '.' or a leading '#', not {shown(name)}")
+    if len(by_name := dict(pairs)) < len(pairs):
+        raise ValueError("two objects have the same class name; pass a dict that gives each one a name")
+    return by_name
+
+
+def codec_for(classes: Iterable[type[Replicated]], types: Iterable[type]) -> Codec:
+    """Return the codec for the values of an object and its nested objects."""
+    return Codec(classes, [Timer, *types])
+
+
+class Catalog:
+    """Describes plain objects, without changing them. Immutable.
+
+    Args:
+        objects: The top-level objects, by name.
+        types: Value classes in addition to those that the codec finds.
+
+    Raises:
+        TypeError: An attribute cannot be stored.
+        ValueError: An object or a mutable value is in two places.
+    """
+
+    def __init__(self, objects: Mapping[str, Replicated], types: Iterable[type] = ()) -> None:
+        self.definitions: dict[str, Definition] = {}
+        #: All objects by path, including nested ones.
+        self.instances: dict[str, Replicated] = {}
+        #: By full name, such as ``App.flags.put``.
+        self.commands: dict[str, Target] = {}
+        self.queries: dict[str, Target] = {}
+        types = [*types]
+        for name, root in objects.items():
+            instances = self._add_instances(name, root)
+            classes = {path: type(instance) for path, instance in instances.items()}
+            definition = self.definitions[name] = Definition(name, classes, codec_for(classes.values(), types))
+            definition.initial = initial_state(definition, instances)
+            for path, cls in classes.items():
+                for attribute in dir(cls):
+                    if isinstance(method := inspect.getattr_static(cls, attribute), Method):
+                        targets = self.commands if isinstance(method, Command) else self.queries
+                        targets[f"{path}.{attribute}"] = Target(definition, path, method.function)
+
+    def _add_instances(self, path: str, instance: Replicated) -> dict[str, Replicated]:
+        if source_of(instance) is not None:
+            raise ValueError(f"{path} already belongs to a peer; create a new object for each peer")
+        for other_path, other in self.instances.items():
+            if other is instance:
+                raise ValueError(f"{path} is the same object as {other_path}; an object can only be in one place")
+        self.instances[path] = instance
+        instances = {path: instance}
+        for name, value in attributes_of(instance).items():
+            if isinstance(value, Replicated):
+                instances |= self._add_instances(f"{path}.{name}", value)
+        return instances

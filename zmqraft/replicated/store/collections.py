@@ -1,0 +1,384 @@
+"""`Table` and `Queue`: collections with one record per item, so that a command pays only for the items that it touches.
+
+They do not subclass dict and deque, because C code such as `json` and `heapq` would bypass the overridden methods.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import deque
+from collections.abc import (
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    ValuesView,
+)
+from typing import Any, Final, Protocol, Self, TypeVar, cast, overload
+
+from zmqraft.replicated.store.keys import decode_key, encode_key, lookup_key, prefix_range
+from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED, Space
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+_MISSING: Final[Any] = object()
+#: Stands for the record of a new item until the transaction ends and encodes it.
+_UNWRITTEN: Final = b""
+
+
+class Owner(Protocol):
+    """The transaction or view that a stored collection belongs to."""
+
+    def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
+        """Return the value of a record."""
+
+    def writable(self, path: str, name: str) -> object:
+        """Raise RuntimeError unless the collection may be changed now."""
+
+
+class Items:
+    """The items of a collection by encoded key: a stored space, and the changes to it."""
+
+    __slots__ = ("deleted", "is_private", "owner", "path", "space", "touched")
+
+    def __init__(self, space: Space, owner: Owner | None = None, path: str = "", *, is_private: bool = True) -> None:
+        #: The current keys. It is replaced when, and only when, a key is added or deleted.
+        self.space = space
+        self.owner = owner
+        self.path = path
+        #: Whether values are private copies, which the caller may mutate and which must therefore be kept.
+        self.is_private = is_private
+        #: The values that were read or assigned, each with its stored record. New keys are in insertion order.
+        self.touched: dict[bytes, tuple[Any, bytes]] = {}
+        #: The stored keys that were deleted.
+        self.deleted: list[bytes] = []
+
+    def get(self, key: bytes, data: bytes | None = None) -> Any:
+        """Return a value, or `_MISSING`. ``data`` is the record, if the caller has it."""
+        if (item := self.touched.get(key)) is not None:
+            return item[0]
+        if self.owner is None or (data := data or self.space.get(key)) is None:
+            return _MISSING
+        value = self.owner.decode_item(self.path, key, data)
+        if self.is_private:
+            self.touched[key] = (value, data)
+        return value
+
+    def set(self, key: bytes, value: Any) -> None:
+        """Assign a value."""
+        if (data := self._record_to_change(key)) is None:
+            self.space = self.space.write(key, _UNWRITTEN)
+        self.touched[key] = (value, data or _UNWRITTEN)
+
+    def delete(self, key: bytes) -> bool:
+        """Delete an item without decoding it, and return whether it existed."""
+        if (data := self._record_to_change(key)) is None:
+            return False
+        if data:
+            self.deleted.append(key)
+        self.touched.pop(key, None)
+        self.space = self.space.write(key, None)
+        return True
+
+    def clear(self) -> None:
+        """Delete all items one by one, so that watchers see each deletion."""
+        for key in self.space.keys():  # noqa: SIM118
+            self.delete(key)
+
+    def _record_to_change(self, key: bytes) -> bytes | None:
+        if self.owner is not None:
+            self.owner.writable(self.path, "")
+        return self.space.get(key) if (item := self.touched.get(key)) is None else item[1]
+
+    def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
+        """Iterate over the keys. Like a dict, raise RuntimeError if keys are added or deleted meanwhile."""
+        space = self.space
+        for key in space.keys(reverse=reverse):
+            yield key
+            if self.space is not space:
+                raise RuntimeError(f"{self.path or 'the collection'} changed size during iteration")
+
+    def range(self, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[tuple[Any, Any]]:
+        """Iterate over items in key order, skipping those that are deleted meanwhile."""
+        space = self.space
+        for key, data in space.items(start, stop, reverse=reverse):
+            if (value := self.get(key, data if self.space is space else None)) is not _MISSING:
+                yield decode_key(key), value
+
+
+class _Keys(KeysView[_K]):
+    _mapping: Table[_K, Any]
+
+    def __reversed__(self) -> Iterator[_K]:
+        return reversed(self._mapping)
+
+
+class _Values(ValuesView[_V]):
+    _mapping: Table[Any, _V]
+
+    def __iter__(self) -> Iterator[_V]:
+        items = self._mapping._items
+        return map(items.get, items.keys())
+
+    def __reversed__(self) -> Iterator[_V]:
+        items = self._mapping._items
+        return map(items.get, items.keys(reverse=True))
+
+
+class _Pairs(ItemsView[_K, _V]):
+    _mapping: Table[_K, _V]
+
+    def __iter__(self) -> Iterator[tuple[_K, _V]]:
+        return zip(self._mapping, _Values(self._mapping), strict=True)
+
+    def __reversed__(self) -> Iterator[tuple[_K, _V]]:
+        return zip(reversed(self._mapping), reversed(_Values(self._mapping)), strict=True)
+
+
+class Table(MutableMapping[_K, _V]):
+    """A mapping for state that grows. A command pays only for the items that it touches.
+
+    It works like a dict, and iterates in insertion order. `range` and `prefix` read in key order, so a second table can
+    serve as an index. A table must be an attribute of a `Replicated` object::
+
+        self.seats: Table[str, Hold] = Table()
+
+    Changing an attribute from ``{}`` to ``Table()`` keeps its data. Keys are str, bytes, int, None, UUID, date,
+    datetime (naive or UTC), timedelta, or tuples of these. Lookups and changes take O(log n).
+
+    Args:
+        items: The initial items, as for `dict`.
+    """
+
+    __slots__ = ("_items",)
+    __zmqraft_not_a_value__ = "a Table must be an attribute of a Replicated object; use dict(table) for a copy"
+
+    def __init__(self, items: Mapping[_K, _V] | Iterable[tuple[_K, _V]] = (), /) -> None:
+        self._items = Items(EMPTY_ORDERED)
+        self.update(items)
+
+    def __len__(self) -> int:
+        return self._items.space.length
+
+    def __contains__(self, key: object) -> bool:
+        return (encoded := lookup_key(key)) is not None and self._items.space.get(encoded) is not None
+
+    def __getitem__(self, key: _K) -> _V:
+        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded)) is _MISSING:
+            raise KeyError(key)
+        return cast(_V, value)
+
+    def __setitem__(self, key: _K, value: _V) -> None:
+        self._items.set(encode_key(key), value)
+
+    def __delitem__(self, key: _K) -> None:
+        if (encoded := lookup_key(key)) is None or not self._items.delete(encoded):
+            raise KeyError(key)
+
+    def __iter__(self) -> Iterator[_K]:
+        return map(decode_key, self._items.keys())
+
+    def __reversed__(self) -> Iterator[_K]:
+        return map(decode_key, self._items.keys(reverse=True))
+
+    def __repr__(self) -> str:
+        return f"Table({dict(self.items())})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Table, ([*self.items()],)
+
+    def __or__(self, other: Mapping[_K, _V]) -> dict[_K, _V]:
+        return {**dict(self.items()), **other}
+
+    def __ror__(self, other: Mapping[_K, _V]) -> dict[_K, _V]:
+        return {**other, **dict(self.items())}
+
+    def __ior__(self, other: Mapping[_K, _V]) -> Self:
+        self.update(other)
+        return self
+
+    def keys(self) -> _Keys[_K]:
+        """Return a view of the keys, in insertion order."""
+        return _Keys(self)
+
+    def values(self) -> _Values[_V]:
+        """Return a view of the values, in insertion order."""
+        return _Values(self)
+
+    def items(self) -> _Pairs[_K, _V]:
+        """Return a view of the ``(key, value)`` pairs, in insertion order."""
+        return _Pairs(self)
+
+    def copy(self) -> dict[_K, _V]:
+        """Return a shallow copy as a dict."""
+        return dict(self.items())
+
+    def popitem(self) -> tuple[_K, _V]:
+        """Remove and return the most recently inserted item. Raises KeyError if the table is empty."""
+        for key in reversed(self):
+            return key, self.pop(key)
+        raise KeyError("popitem(): the table is empty")
+
+    def clear(self) -> None:
+        """Remove all items. Each one counts toward the size limit of the transaction."""
+        self._items.clear()
+
+    def range(self, start: Any = None, stop: Any = None, *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
+        """Iterate over the items with ``start <= key < stop`` in key order, in O(log n + k).
+
+        The loop may delete items. Items that it adds are not included.
+
+        Args:
+            start: The lowest key, or None for no bound. For tuple keys, it may be a shorter tuple.
+            stop: The key after the last one, or None for no bound.
+            reverse: Whether to begin with the highest key.
+
+        Returns:
+            An iterator of ``(key, value)`` pairs.
+        """
+        first, last = (None if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
+        return self._items.range(first, last, reverse)
+
+    def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
+        """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.
+
+        Args:
+            prefix: The start of a str or bytes key, or the leading elements of a tuple key.
+            reverse: Whether to begin with the highest key.
+
+        Returns:
+            An iterator of ``(key, value)`` pairs.
+        """
+        return self._items.range(*prefix_range(prefix), reverse)
+
+
+class Queue(MutableSequence[_V]):
+    """A sequence for state that grows, like `collections.deque`. A command pays only for the items that it touches.
+
+    Indexing, and adding or removing at either end, take O(log n). Inserting or removing elsewhere rewrites the items up
+    to the nearer end. A queue must be an attribute of a `Replicated` object. Changing an attribute from ``[]`` or
+    ``deque()`` to ``Queue()`` keeps its data.
+
+    Args:
+        items: The initial items.
+    """
+
+    __slots__ = ("_first", "_items")
+    __zmqraft_not_a_value__ = "a Queue must be an attribute of a Replicated object; use list(queue) for a copy"
+
+    def __init__(self, items: Iterable[_V] = (), /) -> None:
+        # The keys are consecutive integers from ``_first``.
+        self._items = Items(EMPTY)
+        self._first = 0
+        self.extend(items)
+
+    def __len__(self) -> int:
+        return self._items.space.length
+
+    def _key(self, index: int) -> bytes:
+        if not -len(self) <= (index := operator.index(index)) < len(self):
+            raise IndexError("the queue is empty" if not self else "queue index out of range")
+        return encode_key(self._first + index % len(self))
+
+    @overload
+    def __getitem__(self, index: int) -> _V: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[_V]: ...
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return [self[each] for each in range(len(self))[index]]
+        return self._items.get(self._key(index))
+
+    def __setitem__(self, index: int, value: _V) -> None:  # type: ignore[override]
+        self._items.set(self._key(index), value)
+
+    def __delitem__(self, index: int) -> None:  # type: ignore[override]
+        self._key(index)
+        index %= len(self)
+        step = -1 if index < len(self) // 2 else 1
+        end = 0 if step < 0 else len(self) - 1
+        for position in range(index, end, step):
+            self[position] = self[position + step]
+        self._items.delete(self._key(end))
+        self._first += step < 0
+
+    def __iter__(self) -> Iterator[_V]:
+        return map(self._items.get, self._items.keys())
+
+    def __reversed__(self) -> Iterator[_V]:
+        return map(self._items.get, self._items.keys(reverse=True))
+
+    def __eq__(self, other: object) -> bool:
+        return [*self] == [*other] if isinstance(other, (Queue, deque, list)) else NotImplemented
+
+    def __repr__(self) -> str:
+        return f"Queue({[*self]})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Queue, ([*self],)
+
+    def append(self, value: _V) -> None:
+        """Add an item at the right end."""
+        self._items.set(encode_key(self._first + len(self)), value)
+
+    def appendleft(self, value: _V) -> None:
+        """Add an item at the left end."""
+        self._items.set(encode_key(self._first - 1), value)
+        self._first -= 1
+
+    def extendleft(self, values: Iterable[_V]) -> None:
+        """Add items at the left end, one after the other, which reverses their order."""
+        for value in [*values]:
+            self.appendleft(value)
+
+    def popleft(self) -> _V:
+        """Remove and return the leftmost item. Raises IndexError if the queue is empty."""
+        return self.pop(0)
+
+    def insert(self, index: int, value: _V) -> None:
+        """Insert an item before a position."""
+        index = len(range(len(self))[:index])
+        if index < len(self) // 2:
+            self.appendleft(value)
+            positions = range(index)
+        else:
+            self.append(value)
+            positions = range(len(self) - 1, index, -1)
+        for position in positions:
+            self[position] = self[position + positions.step]
+        self[index] = value
+
+    def rotate(self, steps: int = 1) -> None:
+        """Move ``steps`` items from the right end to the left end, or the other way if ``steps`` is negative."""
+        for _ in range(abs(steps) % len(self) if self else 0):
+            if steps > 0:
+                self.appendleft(self.pop())
+            else:
+                self.append(self.popleft())
+
+    def clear(self) -> None:
+        """Remove all items. Each one counts toward the size limit of the transaction."""
+        self._items.clear()
+
+    def copy(self) -> deque[_V]:
+        """Return a shallow copy as a deque."""
+        return deque(self)
+
+
+def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
+    """Return the storage of a collection."""
+    return collection._items
+
+
+def attach(cls: Callable[[], Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:
+    """Return a `Table` or `Queue` for stored items."""
+    collection: Table[Any, Any] | Queue[Any] = object.__new__(cast(Any, cls))
+    collection._items = items
+    if isinstance(collection, Queue):
+        collection._first = next(map(decode_key, items.space.keys()), 0)
+    return collection

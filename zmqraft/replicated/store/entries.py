@@ -1,0 +1,109 @@
+"""The log entries of replicated objects. See docs/protocol.md, "Objects".
+
+An entry is `MAGIC`, a `Header` and its transactions, each one MessagePack value. An entry that exceeds the size limit
+of the log is split into fragments, and takes effect with the last one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgpack
+
+from zmqraft.errors import ReplicaFailedError
+from zmqraft.replicated.store.records import Store, Write, apply_writes
+
+MAGIC: Final = b"\xc1\x02"
+#: Followed by one byte that says whether this is the first and whether it is the last fragment.
+FRAGMENT_MAGIC: Final = b"\xc1\x03"
+#: The first bytes of entries and snapshots from the builds that replicated calls instead of their effects.
+OBSOLETE_MAGIC: Final = b"\xc1\x01"
+
+_FIRST, _LAST = 1, 2
+_FRAGMENT_HEADER_SIZE: Final = len(FRAGMENT_MAGIC) + 1
+_HEADER_SIZE_MAX: Final = 128
+
+
+class Header(NamedTuple):
+    """The state that an entry was computed from, and the fields of the `Store` after it."""
+
+    term: int
+    previous_id: bytes
+    entry_id: bytes
+    revision: int
+    time_us: int
+    uptime_us: int
+    checksum: int
+
+
+class Committed(NamedTuple):
+    """A transaction as the log records it."""
+
+    #: 0 for the library's bookkeeping, such as sessions.
+    revision: int
+    #: The name of the caller's key, if any.
+    caller: str
+    #: The name of the command, such as ``BoxOffice.hold``.
+    name: str
+    writes: Sequence[Write]
+
+
+def encode(term: int, previous_id: bytes, store: Store, transactions: list[bytes], size_max: int) -> list[bytes]:
+    """Return the payloads of the entry that leads to ``store``, each with at most ``size_max`` bytes."""
+    header = (term, previous_id, store.entry_id, store.revision, store.time_us, store.uptime_us, store.checksum)
+    data = b"".join([MAGIC, msgpack.packb(header), *transactions])
+    if len(data) <= size_max:
+        return [data]
+    # The first fragment is the short one, because a peer chooses the thread for an entry by its size.
+    step = size_max - _FRAGMENT_HEADER_SIZE
+    return [
+        FRAGMENT_MAGIC + bytes([_FIRST * (end <= step) | _LAST * (end == len(data))]) + data[max(end - step, 0) : end]
+        for end in reversed(range(len(data), 0, -step))
+    ]
+
+
+def read_header(data: bytes) -> Header | None:
+    """Return the header of an entry, or None for a fragment or a payload of another kind."""
+    if not data.startswith(MAGIC):
+        return None
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(data[len(MAGIC) : _HEADER_SIZE_MAX])
+    return Header(*unpacker.unpack())
+
+
+def decode(data: bytes) -> tuple[Header, list[Committed]]:
+    """Decode an entry that starts with `MAGIC`. Raises ValueError or TypeError if it is malformed."""
+    unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data))
+    unpacker.feed(memoryview(data)[len(MAGIC) :])
+    header, *transactions = unpacker
+    return Header(*header), [tuple.__new__(Committed, each) for each in transactions]
+
+
+def apply(store: Store, term: int, data: bytes) -> Store:
+    """Return the store after a STATE entry of ``term``.
+
+    Raises:
+        ReplicaFailedError: The entry was computed from another state, or has another result than on the leader.
+    """
+    try:
+        if data.startswith(FRAGMENT_MAGIC):
+            flags = data[len(FRAGMENT_MAGIC)]
+            fragments = (*(() if flags & _FIRST else store.fragments), data[_FRAGMENT_HEADER_SIZE:])
+            if not flags & _LAST:
+                return store._replace(fragments=fragments)
+            data = b"".join(fragments)
+        if not data.startswith(MAGIC):
+            raise ReplicaFailedError("the entry is not a transaction")
+        header, transactions = decode(data)
+        if (header.term, header.previous_id) != (term, store.entry_id):
+            raise ReplicaFailedError("the entry was computed from another state than that of this replica")
+        spaces = store.spaces.copy()
+        for revision, _, _, writes in transactions:
+            apply_writes(spaces, writes, revision)
+    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+        raise ReplicaFailedError(f"the entry is malformed: {error}") from error
+    after = Store(spaces, store.origin or header.entry_id, *header[2:6])
+    if after.checksum != header.checksum:
+        raise ReplicaFailedError("the checksum of this replica differs from that of the leader")
+    return after

@@ -1,0 +1,484 @@
+"""The base class of replicated objects, and the decorators for their methods.
+
+An instance is in one of three states. As created, it is a plain object, which suits unit tests. Passed to a peer, it
+becomes a read-only *view* of the committed state. A command gets a private *draft* as ``self``. Views and drafts load
+their attributes from a `Source`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, wraps
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R", covariant=True)
+_S = TypeVar("_S", bound="Replicated")
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class Source(Protocol):
+    """The state behind a view or a draft. ``path`` names the object, as in ``App.flags``."""
+
+    @property
+    def time_us(self) -> int:
+        """The value of `Replicated.now`, in microseconds since the epoch."""
+
+    @property
+    def revision(self) -> int:
+        """The value of `Replicated.revision`."""
+
+    def version(self, path: str) -> int | None:
+        """Return the version of the stored data, or None if nothing is stored yet."""
+
+    def names(self, path: str) -> Iterable[str]:
+        """Return the names of the attributes."""
+
+    def load(self, instance: Replicated, path: str, name: str) -> Any:
+        """Return an attribute, or raise AttributeError."""
+
+    def reading(self) -> AbstractContextManager[object]:
+        """Return a context in which the state does not change."""
+
+    def writable(self, path: str, name: str) -> Writer:
+        """Return the transaction, or raise RuntimeError if ``name`` cannot be changed or called now."""
+
+
+class Writer(Source, Protocol):
+    """The source of a draft."""
+
+    def delete(self, instance: Replicated, path: str, name: str) -> None:
+        """Delete an attribute."""
+
+    def add_timer(self, name: str, arguments: dict[str, Any], delay: float, lease: int | None) -> int:
+        """Schedule a command, and return the id of its timer."""
+
+    def cancel_timer(self, timer_id: int) -> bool:
+        """Cancel a timer, and return whether it was pending."""
+
+
+class _Running(threading.local):
+    #: The source of the command or remote query that this thread is running.
+    source: Source | None = None
+
+
+running: Final = _Running()
+
+
+@dataclass(frozen=True, slots=True)
+class Timer:
+    """The handle of a durable timer, as returned by `Replicated.call_later`. It can be stored in the state.
+
+    Attributes:
+        id: The unique id of the timer. It is 0 for an object that does not belong to a peer.
+    """
+
+    id: int
+
+    def cancel(self) -> bool:
+        """Cancel the timer, as part of the current transaction.
+
+        Returns:
+            False if the timer has already run or was cancelled.
+
+        Raises:
+            RuntimeError: The caller is not a command.
+        """
+        if not self.id:
+            return False
+        if running.source is None:
+            raise RuntimeError("a timer can only be cancelled in a command")
+        return running.source.writable("Timer", "cancel()").cancel_timer(self.id)
+
+
+class _StoredVersion:
+    """On a view or a draft, `Replicated.version` is that of the data instead of the code."""
+
+    def __get__(self, instance: Replicated | None, owner: type[Replicated]) -> int:
+        source = None if instance is None else source_of(instance)
+        version = None if instance is None or source is None else source.version(path_of(instance))
+        return owner._zmqraft_version if version is None else version
+
+
+class _HasDict:
+    """Provides the real ``__dict__``, which `Replicated` overrides."""
+
+
+#: Returns the attributes of a plain object, or those that a draft has loaded or assigned.
+attributes_of: Final[Callable[[Replicated], dict[str, Any]]] = vars(_HasDict)["__dict__"].__get__
+
+
+class Replicated(_HasDict):
+    """Base class of objects whose state is replicated to every peer.
+
+    The state consists of the instance attributes. Methods decorated with `command` modify it, and are called through
+    `Peer.apply`::
+
+        class Counter(Replicated):
+            def __init__(self) -> None:
+                self.total = 0
+
+            @command
+            def add(self, amount: int = 1) -> int:
+                self.total += amount
+                return self.total
+
+    Commands run one at a time on the leader, all or nothing, and the log records their effects. So editing a command
+    never changes committed data. Outside a command, the attributes are a local, read-only view of the committed state.
+    Each read returns an immutable value, so read the attribute again to see later changes.
+
+    Attributes:
+        version: The schema version. Raise it, and implement `upgrade`, to migrate the stored data. On an object that
+            belongs to a peer, this is the version of the data, which lags behind the class during a rolling deploy.
+    """
+
+    __slots__ = ("_zmqraft_path", "_zmqraft_source")
+    __zmqraft_not_a_value__ = "assign a nested object to an attribute in __init__, or use a dataclass"
+
+    _zmqraft_path: str
+    _zmqraft_source: Source | None
+    _zmqraft_version = 1
+
+    if TYPE_CHECKING:
+        version: int = 1
+    else:
+        version = _StoredVersion()
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        super().__init_subclass__(**arguments)
+        if "version" in vars(cls):
+            if type(version := vars(cls)["version"]) is not int:
+                raise TypeError(f"{cls.__name__}.version must be an integer, not {version!r}")
+            cls._zmqraft_version = version
+            del cls.version
+        for base in cls.__mro__:
+            for name, value in vars(base).items() if base not in Replicated.__mro__ else ():
+                _check_class_attribute(f"{base.__name__}.{name}", name, value)
+
+    def __new__(cls, *_: Any, **__: Any) -> Self:
+        """Create a plain object."""
+        return bind(super().__new__(cls), None, "")
+
+    # Type checkers would accept any attribute name if they saw these methods.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            source = self._zmqraft_source
+            if source is None or hasattr(type(self), name):
+                # Raises the original error, which may come from inside a property.
+                return object.__getattribute__(self, name)
+            return source.load(self, self._zmqraft_path, name)
+
+        def __setattr__(self, name, value):
+            if (source := self._zmqraft_source) is not None:
+                source.writable(self._zmqraft_path, name)
+            object.__setattr__(self, name, value)
+
+        def __delattr__(self, name):
+            if (source := self._zmqraft_source) is None:
+                object.__delattr__(self, name)
+            else:
+                source.writable(self._zmqraft_path, name).delete(self, self._zmqraft_path, name)
+
+        @property
+        def __dict__(self):
+            if (source := self._zmqraft_source) is None:
+                return attributes_of(self)
+            with source.reading():
+                loaded = {name: getattr(self, name) for name in source.names(self._zmqraft_path)}
+            # A draft has kept what it loaded, and changes to its dict are part of the transaction.
+            return attributes_of(self) or loaded
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Let a copy be a plain object."""
+        return dict(vars(self))
+
+    @property
+    def now(self) -> datetime:
+        """The cluster time, in UTC. In commands, it never goes backward, and one wrong clock cannot advance it."""
+        source = self._zmqraft_source
+        return datetime.now(UTC) if source is None else _EPOCH + timedelta(microseconds=source.time_us)
+
+    @property
+    def revision(self) -> int:
+        """The number of the current transaction, or outside a command, of the latest one that local reads include.
+
+        It increases with every successful command of the cluster, so it suits ids and fencing tokens. It is 0 for an
+        object that does not belong to a peer.
+        """
+        return 0 if self._zmqraft_source is None else self._zmqraft_source.revision
+
+    def call_later(
+        self, delay: float | timedelta, command: BoundCommand[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> Timer:
+        """Run a command after a delay: ``self.call_later(600, self.release, seat)``.
+
+        The timer is part of the current transaction, and survives restarts. If its command is missing or raises, the
+        timer is reported and retried with backoff. On an object that does not belong to a peer, it never fires.
+
+        Args:
+            delay: Seconds from `now`.
+            command: A command of this object or of a nested one.
+            *args: Positional arguments for the command. They are copied immediately.
+            **kwargs: Keyword arguments for the command.
+
+        Returns:
+            A handle for cancelling the timer.
+        """
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+        return _add_timer(self, command, args, kwargs, seconds, None)
+
+    def call_on_lease_end(
+        self, lease: int, command: BoundCommand[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> Timer:
+        """Run a command once a lease has expired or was released. Otherwise, this works like `call_later`.
+
+        Args:
+            lease: The id of the lease.
+            command: A command of this object or of a nested one.
+            *args: Positional arguments for the command. They are copied immediately.
+            **kwargs: Keyword arguments for the command.
+
+        Returns:
+            A handle for cancelling the timer.
+
+        Raises:
+            LeaseLostError: The lease has already ended.
+        """
+        return _add_timer(self, command, args, kwargs, 0.0, lease)
+
+    def upgrade(self, old_version: int) -> None:
+        """Migrate the stored data to the `version` of this class.
+
+        This commits once, as a transaction, when all members have the new code. New attributes already have their
+        initial values, and removed ones can still be read and deleted. If it raises, nothing changes.
+
+        Args:
+            old_version: The version of the stored data.
+        """
+
+
+_set_source: Final = vars(Replicated)["_zmqraft_source"].__set__
+_set_path: Final = vars(Replicated)["_zmqraft_path"].__set__
+
+
+def bind(instance: _S, source: Source | None, path: str) -> _S:
+    """Make an instance a view or a draft."""
+    _set_source(instance, source)
+    _set_path(instance, path)
+    return instance
+
+
+def source_of(instance: Replicated) -> Source | None:
+    """Return the source of a view or a draft, or None for a plain object."""
+    return instance._zmqraft_source
+
+
+def path_of(instance: Replicated) -> str:
+    """Return the name under which a view or a draft is stored."""
+    return instance._zmqraft_path
+
+
+def _check_class_attribute(label: str, name: str, value: object) -> None:
+    if name == "__slots__" and value:
+        raise TypeError(f"{label} is not supported, because slots would not be replicated; remove it")
+    if isinstance(value, cached_property):
+        raise TypeError(f"{label} would change the state when it is read; use @property")
+    is_mutable = isinstance(value, (list, dict, set, deque)) or hasattr(type(value), "__zmqraft_not_a_value__")
+    if is_mutable and not name.startswith("__") and not name.isupper():
+        raise TypeError(
+            f"{label} is a class attribute, so it is not replicated; assign it in __init__, or write its name in upper "
+            "case if it is a constant"
+        )
+
+
+def _add_timer(
+    owner: Replicated, command: object, args: tuple[Any, ...], kwargs: dict[str, Any], delay: float, lease: int | None
+) -> Timer:
+    source = source_of(owner)
+    if not isinstance(command, BoundCommand) or source_of(command.target) is not source:
+        raise TypeError(f"a timer needs a @command of self or of a nested object, such as self.expire, not {command!r}")
+    arguments = command.method.bind(args, kwargs)
+    if source is None:
+        return Timer(0)
+    return Timer(source.writable(path_of(owner), "call_later()").add_timer(command.name, arguments, delay, lease))
+
+
+# --- methods ----------------------------------------------------------------------------------------------------------
+
+
+class Method:
+    """A method that is called by name, with its arguments passed by name."""
+
+    def __init__(self, function: Any) -> None:
+        kind = type(self).__name__.lower()
+        if not callable(function) or isinstance(function, staticmethod):
+            raise TypeError(f"{function!r} is not a method; write @{kind} directly above its `def`")
+        checks = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+        if any(check(function) for check in checks):
+            raise TypeError(
+                f"{function.__qualname__}: a {kind} cannot be a coroutine or generator function; do any waiting before "
+                "the call, and pass the result"
+            )
+        self.function = self.__wrapped__ = function
+        self.__doc__ = function.__doc__
+        #: The name in the class body. That of the function may come from a decorator.
+        self.name: str = ""
+        self._signature = inspect.signature(function)
+        if not self._signature.parameters:
+            raise TypeError(f"{function.__qualname__} lacks the parameter self")
+        _, *parameters = self._signature.parameters.values()
+        for parameter in parameters:
+            if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+                raise TypeError(f"{function.__qualname__}: {parameter} must be an ordinary parameter with a name")
+        self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
+        self._names = {each.name for each in parameters}
+        self._required = {each.name for each in parameters if each.default is each.empty}
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.name = self.name or name
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the given arguments by name, or raise the TypeError that a call would raise."""
+        arguments = dict(zip(self._positional, args, strict=False))
+        if kwargs:
+            # A fixed order makes equal calls encode equally, which idempotency keys rely on.
+            arguments.update(kwargs)
+            arguments = {name: arguments[name] for name in self._signature.parameters if name in arguments}
+        if len(arguments) != len(args) + len(kwargs) or not self._required <= arguments.keys() <= self._names:
+            try:
+                self._signature.bind(None, *args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"{self.name}(): {error}") from None
+        return arguments
+
+    def name_in(self, cls: type) -> str:
+        """Return the name under which a class has this method. Raises TypeError if a subclass overrides it."""
+        if getattr(getattr(cls, self.name, None), "method", None) is not self:
+            raise TypeError(
+                f"{self.function.__qualname__} is not {cls.__name__}.{self.name or self.function.__name__}; pass a "
+                "method that is defined in the class body, and not overridden"
+            )
+        return self.name
+
+
+class BoundCommand(Generic[_P, _R]):
+    """A command of one object, such as ``counter.add``. Pass it to `Peer.apply`, or call it in a test."""
+
+    __slots__ = ("method", "target")
+
+    def __init__(self, method: Method, target: Replicated) -> None:
+        self.method = method
+        self.target = target
+
+    def __repr__(self) -> str:
+        return f"<command {type(self.target).__name__}.{self.method.name}>"
+
+    @property
+    def name(self) -> str:
+        """The name under which the leader finds the command."""
+        return f"{self.target._zmqraft_path}.{self.method.name_in(type(self.target))}"
+
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Run the command directly, which is allowed in another command and on a plain object."""
+        if (source := self.target._zmqraft_source) is not None:
+            source.writable(self.target._zmqraft_path, f"{self.method.name}()")
+        return cast(_R, self.method.function(self.target, *args, **kwargs))
+
+
+class _ClassMethod:
+    __slots__ = ("method", "owner")
+
+    def __init__(self, method: Method, owner: type[Replicated]) -> None:
+        self.method = method
+        self.owner: type[Any] = owner
+
+    def __repr__(self) -> str:
+        return f"<{type(self.method).__name__.lower()} {self.owner.__name__}.{self.method.name} of the class>"
+
+
+class ClassCommand(_ClassMethod, Generic[_P, _R]):
+    """A command of a class, such as ``Counter.add``, for `Client.apply`."""
+
+    __slots__ = ()
+
+
+class ClassQuery(_ClassMethod, Generic[_P, _R]):
+    """A query of a class, such as ``Counter.top``, for `Client.query`."""
+
+    __slots__ = ()
+
+
+class Command(Method, Generic[_S, _P, _R]):
+    """The descriptor that `command` returns."""
+
+    @overload
+    def __get__(self, instance: None, owner: type[_S]) -> ClassCommand[_P, _R]: ...
+    @overload
+    def __get__(self, instance: _S, owner: type[_S] | None = None) -> BoundCommand[_P, _R]: ...
+    def __get__(self, instance: _S | None, owner: Any = None) -> Any:
+        return ClassCommand(self, owner) if instance is None else BoundCommand(self, instance)
+
+
+class Query(Method, Generic[_S, _P, _R]):
+    """The descriptor that `query` returns."""
+
+    def __init__(self, function: Any) -> None:
+        super().__init__(function)
+
+        @wraps(function)
+        def isolated(instance: Replicated, /, *args: Any, **kwargs: Any) -> Any:
+            if (source := instance._zmqraft_source) is None:
+                return function(instance, *args, **kwargs)
+            with source.reading():
+                return function(instance, *args, **kwargs)
+
+        self._isolated = isolated
+
+    @overload
+    def __get__(self, instance: None, owner: type[_S]) -> ClassQuery[_P, _R]: ...
+    @overload
+    def __get__(self, instance: _S, owner: type[_S] | None = None) -> Callable[_P, _R]: ...
+    def __get__(self, instance: _S | None, owner: Any = None) -> Any:
+        return ClassQuery(self, owner) if instance is None else MethodType(self._isolated, instance)
+
+
+def command(method: Callable[Concatenate[_S, _P], _R]) -> Command[_S, _P, _R]:
+    """Mark a method that modifies the state. Call it with `Peer.apply` or `Client.apply`.
+
+    A command is a transaction: if it raises, nothing changes. It takes effect at most once, but its body may run again
+    after a failover, so it must not do I/O. It may use clocks and random numbers.
+
+    Args:
+        method: A method of a `Replicated` subclass. All its parameters must be passable by name.
+
+    Returns:
+        The command. Other commands can call it directly, and so can unit tests with an object that has no peer.
+
+    Raises:
+        TypeError: The method is a coroutine or generator function, or has variadic or positional-only parameters.
+    """
+    return Command(method)
+
+
+def query(method: Callable[Concatenate[_S, _P], _R]) -> Query[_S, _P, _R]:
+    """Mark a read-only method, so that it can be called remotely with `Client.query`.
+
+    Args:
+        method: A method of a `Replicated` subclass. All its parameters must be passable by name.
+
+    Returns:
+        The query. On an instance, it remains an ordinary method, whose reads all see the same revision.
+
+    Raises:
+        TypeError: The method is a coroutine or generator function, or has variadic or positional-only parameters.
+    """
+    return Query(method)

@@ -1,0 +1,289 @@
+"""The replicated state: named spaces of encoded records. Nothing here runs application code.
+
+An object is a space with one record per attribute, and a `Table` or `Queue` is a space with one record per item. Spaces
+whose names start with ``#`` belong to the library: sessions, timers, leases and schemas.
+
+`Space` and `Store` are immutable, and successive versions share most of their memory. So any thread can read any
+version without a lock, a snapshot is a reference, and a rollback drops one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeAlias
+from zlib import crc32
+
+import msgpack
+
+from zmqraft.errors import CorruptionError
+from zmqraft.replicated.store import tree
+
+#: The records of attributes that have a space of their own. No encoded value starts with 0xc1.
+TABLE: Final = b"\xc1table"
+QUEUE: Final = b"\xc1queue"
+NESTED: Final = b"\xc1object"
+MARKERS: Final = (TABLE, QUEUE, NESTED)
+
+#: The first bytes of a snapshot.
+SNAPSHOT_MAGIC: Final = b"\xc1\x02"
+
+#: A change to a large record: its new head, the size of the unchanged bytes after the head, the new bytes after those,
+#: and the size of the unchanged tail.
+Splice: TypeAlias = tuple[bytes, int, bytes, int]
+#: ``(space, key, data)``, where the data None deletes the record. Without a key, the write drops the space, and if the
+#: data is True, creates an empty one that keeps the insertion order. Other spaces are created by their first record.
+Write: TypeAlias = tuple[str, bytes | None, bytes | Splice | bool | None]
+
+#: In an ordered space, each record ends with its sequence number, in this many bytes.
+_NUMBER_SIZE: Final = 6
+#: The head of a record contains lengths, which change with any insertion.
+_HEAD_SIZE: Final = 32
+_SPLICE_SIZE_MIN: Final = 512
+#: Approximate size of a part of a snapshot, in bytes.
+_PART_SIZE: Final = 256 * 1024
+_MASK: Final = 2**32 - 1
+
+
+class Space(NamedTuple):
+    """Records, sorted by key."""
+
+    records: tree.Tree = tree.EMPTY
+    #: The keys by sequence number, if the space keeps the insertion order.
+    order: tree.Tree | None = None
+    next_number: int = 0
+    length: int = 0
+    #: The total size of the keys and records, in bytes.
+    size: int = 0
+    #: The sum of the CRCs of all records, which each write updates in constant time.
+    checksum: int = 0
+    #: The revision of the last write.
+    revision: int = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a record, or None."""
+        record = tree.get(self.records, key)
+        return record if record is None or self.order is None else record[:-_NUMBER_SIZE]
+
+    def items(
+        self, start: bytes | None = None, stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and records with ``start <= key < stop``, in key order."""
+        items = tree.items(self.records, start, stop, reverse=reverse)
+        return items if self.order is None else ((key, record[:-_NUMBER_SIZE]) for key, record in items)
+
+    def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
+        """Iterate over the keys in insertion order, or in key order if the space does not keep that."""
+        if self.order is None:
+            return map(itemgetter(0), tree.items(self.records, reverse=reverse))
+        return map(itemgetter(1), tree.items(self.order, reverse=reverse))
+
+    def write(self, key: bytes, data: bytes | None, revision: int = 0) -> Space:
+        """Return the space with a record replaced, or deleted if ``data`` is None."""
+        records, order, next_number, length, size, checksum, _ = self
+        seed = crc32(key)
+        if data is None:
+            records, old = tree.delete(records, key)
+            if order is not None and old is not None:
+                order, _old_key = tree.delete(order, int.from_bytes(old[-_NUMBER_SIZE:]))
+        else:
+            if order is not None:
+                if (old := tree.get(records, key)) is not None:
+                    data += old[-_NUMBER_SIZE:]
+                else:
+                    order, _old_key = tree.put(order, next_number, key)
+                    data += next_number.to_bytes(_NUMBER_SIZE)
+                    next_number += 1
+            records, old = tree.put(records, key, data)
+            length, size, checksum = length + 1, size + len(key) + len(data), checksum + crc32(data, seed)
+        if old is not None:
+            length, size, checksum = length - 1, size - len(key) - len(old), checksum - crc32(old, seed)
+        # The constructor of a NamedTuple would take as long as the rest of this method.
+        return tuple.__new__(Space, (records, order, next_number, length, size, checksum & _MASK, revision))
+
+
+EMPTY: Final = Space()
+EMPTY_ORDERED: Final = Space(order=tree.EMPTY)
+
+
+def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: int) -> None:
+    """Replace the spaces that the writes change."""
+    for name, key, data in writes:
+        if key is None:
+            spaces.pop(name, None)
+            if data:
+                spaces[name] = EMPTY_ORDERED._replace(revision=revision)
+            continue
+        space = spaces.get(name, EMPTY)
+        if type(data) is tuple:
+            old, (head, front, middle, back) = space.get(key) or b"", data
+            data = b"".join((head, old[_HEAD_SIZE : _HEAD_SIZE + front], middle, old[len(old) - back :]))
+        spaces[name] = space.write(key, data, revision)  # type: ignore[arg-type]
+
+
+def splice(old: bytes | None, new: bytes) -> bytes | Splice:
+    """Return ``new``, or a `Splice` if the records are large, so that a small change makes a small entry."""
+    if old is None or (limit := min(len(old), len(new))) < _SPLICE_SIZE_MIN:
+        return new
+    sizes = range(1, limit - _HEAD_SIZE + 1)
+    front = bisect_left(sizes, True, key=lambda size: not old.startswith(new[_HEAD_SIZE:][:size], _HEAD_SIZE))
+    back = bisect_left(sizes[: len(sizes) - front], True, key=lambda size: not old.endswith(new[-size:]))
+    return new[:_HEAD_SIZE], front, new[_HEAD_SIZE + front : len(new) - back], back
+
+
+def within(name: str, path: str) -> bool:
+    """Return whether a space belongs to the object or attribute at ``path``."""
+    return name == path or name.startswith(f"{path}.")
+
+
+class WriteSet:
+    """Writes, and the spaces that result from them. The spaces that it starts from stay unchanged."""
+
+    __slots__ = ("revision", "spaces", "writes")
+
+    def __init__(self, spaces: dict[str, Space], revision: int = 0) -> None:
+        self.spaces = spaces.copy()
+        #: The revision of the transaction, or 0 for the library's bookkeeping.
+        self.revision = revision
+        self.writes: list[Write] = []
+
+    def space(self, name: str) -> Space:
+        """Return a space, which is empty if it does not exist."""
+        return self.spaces.get(name, EMPTY)
+
+    def put(self, name: str, key: bytes, data: bytes | None) -> None:
+        """Write a record, or delete it if ``data`` is None."""
+        self.writes.append((name, key, data))
+        self.spaces[name] = self.spaces.get(name, EMPTY).write(key, data, self.revision)
+
+    def add(self, write: Write) -> None:
+        """Add any write."""
+        self.writes.append(write)
+        apply_writes(self.spaces, (write,), self.revision)
+
+    def drop(self, path: str) -> None:
+        """Drop the spaces of an object or attribute."""
+        for name in [name for name in self.spaces if within(name, path)]:
+            self.add((name, None, None))
+
+
+class Store(NamedTuple):
+    """The state after a log entry."""
+
+    #: Never modified.
+    spaces: dict[str, Space]
+    #: The random ids of the first and the latest entry. Clusters that were created separately differ in the first.
+    origin: bytes = b""
+    entry_id: bytes = b""
+    #: The number of the latest transaction.
+    revision: int = 0
+    #: The cluster time, in microseconds since the epoch.
+    time_us: int = 0
+    #: The total time for which the cluster has had a leader, in microseconds. Leases expire by this clock.
+    uptime_us: int = 0
+    #: The fragments of an entry that is too large for the log, until the last one is applied.
+    fragments: tuple[bytes, ...] = ()
+
+    def space(self, name: str) -> Space:
+        """Return a space, which is empty if it does not exist."""
+        return self.spaces.get(name, EMPTY)
+
+    @property
+    def checksum(self) -> int:
+        """A checksum of all records, in constant time per space."""
+        return sum([crc32(name.encode(), space.checksum) for name, space in self.spaces.items()]) & _MASK
+
+    @property
+    def size(self) -> int:
+        """The total size of the keys and records, in bytes."""
+        return sum(space.size for space in self.spaces.values())
+
+    def changed_at(self, path: str) -> int:
+        """Return the revision of the last write to an object, including its collections and nested objects."""
+        return max((space.revision for name, space in self.spaces.items() if within(name, path)), default=0)
+
+    def parts(self, after: tuple[str, bytes] | None = None) -> Iterator[bytes]:
+        """Yield a snapshot: a header, and then the records of each space in key order.
+
+        Args:
+            after: The `SnapshotLoader.cursor` at which to resume.
+
+        Yields:
+            MessagePack values. A snapshot file has `SNAPSHOT_MAGIC` before them.
+        """
+        if after is None:
+            spaces = {name: (space.order is not None, *space[2:]) for name, space in self.spaces.items()}
+            yield msgpack.packb((spaces, *self[1:]))
+        first_name, last_key = after or ("", b"")
+        for name in sorted(name for name in self.spaces if name >= first_name):
+            keys: list[bytes] = []
+            records: list[bytes] = []
+            size = 0
+            for key, record in tree.items(self.spaces[name].records, last_key + b"\0" if name == first_name else None):
+                keys.append(key)
+                records.append(record)
+                size += len(key) + len(record)
+                if size >= _PART_SIZE:
+                    yield msgpack.packb((name, keys, records))
+                    keys, records, size = [], [], 0
+            if keys:
+                yield msgpack.packb((name, keys, records))
+
+
+class SnapshotLoader:
+    """Builds a store from the output of `Store.parts`, and verifies its checksums."""
+
+    def __init__(self) -> None:
+        #: The space and key of the last record, or None before the header.
+        self.cursor: tuple[str, bytes] | None = None
+        self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0)
+        self._header: tuple[Any, ...] = ()
+        self._records: defaultdict[str, tuple[list[bytes], list[bytes]]] = defaultdict(lambda: ([], []))
+
+    def feed(self, data: bytes) -> None:
+        """Add the next bytes. Raises CorruptionError."""
+        try:
+            self._unpacker.feed(data)
+            for part in self._unpacker:
+                if self.cursor is None:
+                    self._header, self.cursor = part, ("", b"")
+                    continue
+                name, keys, records = part
+                self._records[name][0].extend(keys)
+                self._records[name][1].extend(records)
+                self.cursor = (name, keys[-1])
+        except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+            raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
+
+    def finish(self) -> Store:
+        """Return the store. Raises CorruptionError."""
+        try:
+            spaces, *fields = self._header
+            return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
+        except (ValueError, TypeError, AttributeError) as error:
+            raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
+
+    def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
+        keys, records = self._records.pop(name, ([], []))
+        space = Space(tree.build(keys, records), _order_of(keys, records) if is_ordered else None, *fields)
+        checksum = sum(crc32(record, crc32(key)) for key, record in zip(keys, records, strict=True)) & _MASK
+        if (len(keys), checksum) != (space.length, space.checksum):
+            raise CorruptionError(f"the records of {name} in the snapshot do not match their checksum")
+        return space
+
+
+def _order_of(keys: list[bytes], records: list[bytes]) -> tree.Tree:
+    # One sort of a million numbers would hold the GIL for longer than an election timeout.
+    buckets: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
+    for key, record in zip(keys, records, strict=True):
+        number = int.from_bytes(record[-_NUMBER_SIZE:])
+        buckets[number >> 14][number] = key
+    numbers: list[int] = []
+    ordered: list[bytes] = []
+    for high in sorted(buckets):
+        bucket = buckets.pop(high)
+        numbers += (run := sorted(bucket))
+        ordered += map(bucket.__getitem__, run)
+    return tree.build(numbers, ordered)
