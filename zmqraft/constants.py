@@ -73,12 +73,12 @@ BOOTSTRAP: Final = b"zmqraft.bootstrap"
 #: Extension, after CAPABILITIES: a leadership transfer to the named peer. No response.
 TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 
-#: Extension: a batch of updates, from a client or follower to a known zmqraft leader.
+#: Extension: a batch of updates, from a client to a known zmqraft leader.
 UPDATES: Final = b"zmqraft.updates"
 #: The maximum number of updates in a batch. Larger batches would defeat pipelining between clients and peers.
 UPDATES_MAX: Final = 512
-#: The placeholder client identity for updates that need no response: all but the last update of a batch, and local
-#: updates, whose outcome a peer reads from its log. No socket can have this identity.
+#: The placeholder client identity for updates that need no response: all but the last update of a batch, and the
+#: entries of an exclusive state machine. No socket can have this identity.
 LOCAL_IDENTITY: Final = b"\0own"
 #: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"

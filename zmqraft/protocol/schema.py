@@ -350,14 +350,11 @@ class Protocols:
     #: Extension: a batch of updates (see ``packing.pack_updates``). If the updates are consecutive in the log, the
     #: response is the RequestUpdate response for the last update. Otherwise it is false, and the client resends each
     #: update individually.
-    #:
-    #: A follower forwards its local updates with its ``peer_id``. The empty response requests the next batch, and the
-    #: follower finds committed updates in its log.
     UPDATES: Final = FramesProtocol(
         "Updates",
         constants.UPDATES,
-        "table:bytes data:bytes peer_id:string?",
-        "ok:bool? index_or_leader_id:json?",
+        "table:bytes data:bytes",
+        "ok:bool index_or_leader_id:json?",
     )
     #: Extension: notifies the leader that a follower is low on disk space. No response.
     DISK_NOTICE: Final = FramesProtocol(

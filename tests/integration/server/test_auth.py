@@ -121,8 +121,7 @@ def test_required_role_per_message_type() -> None:
         },
     }
     # Only peers append their id.
-    assert role_for(constants.CAPABILITIES, 5) is role_for(constants.UPDATES, 7) is KeyRole.PEER
-    assert role_for(constants.UPDATES, 6) is KeyRole.WRITER
+    assert role_for(constants.CAPABILITIES, 5) is KeyRole.PEER
     assert role_for(b"custom", 4) is KeyRole.WRITER
 
 

@@ -9,6 +9,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ import zmqraft.asyncio
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
+from zmqraft.constants import LOCAL_IDENTITY, REQUEST_UPDATE
 from zmqraft.errors import (
     ClosedError,
     ConfigurationError,
@@ -196,8 +198,8 @@ def test_acknowledges_update_after_apply(settings: Settings) -> None:
         assert future.result() == 3
 
 
-def test_proposal_takes_one_iteration(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No client awaits a reply when a proposal is applied, so no second iteration is needed."""
+def test_entry_without_client_takes_one_iteration(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No client awaits a reply when the entry is applied, so no second iteration is needed."""
     with in_memory_peer(settings, Recorder()) as peer:
         engine = peer.engine
         wait_for(lambda: engine.last_applied == 1, "the first entry")
@@ -207,7 +209,8 @@ def test_proposal_takes_one_iteration(settings: Settings, monkeypatch: pytest.Mo
             engine, "begin_iteration", lambda *times: iterations.append(times[0]) or begin_iteration(*times)
         )
         for index in range(2, 52):
-            peer.propose([(new_request_id(), b"data")])
+            update = [LOCAL_IDENTITY, new_request_id(), REQUEST_UPDATE, SECRET, b"data"]
+            peer.call_soon(partial(engine.receive, update, peer.now(), peer.wall_seconds()))
             wait_for(lambda index=index: engine.last_applied == index, "the entry")  # type: ignore[misc]
     # Timers cause a few more iterations per second.
     assert 50 <= len(iterations) < 75 + 20 * (iterations[-1] - iterations[0])

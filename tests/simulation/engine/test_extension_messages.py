@@ -1,4 +1,4 @@
-"""Extensions between zmqraft peers: capabilities, pipelining, commit notices and forwarded updates."""
+"""Extensions between zmqraft peers: capabilities, pipelining and commit notices."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from support.local_cluster import RELAXED_TIMEOUTS, running_cluster, wait_for
-from support.virtual_cluster import SECRET, Follower, Peer, VirtualCluster, append, entry, settled, started
+from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
 from zmqraft.client import ZmqRaftClient
-from zmqraft.constants import CAPABILITIES, COMMIT_NOTICE, UPDATES
-from zmqraft.protocol import Protocols, decode_uint, new_request_id
+from zmqraft.constants import COMMIT_NOTICE
+from zmqraft.protocol import Protocols, decode_uint
 
 
 def notices(cluster: VirtualCluster) -> list[list[bytes]]:
@@ -251,71 +251,3 @@ def test_commit_index_for_zmq_raft_is_capped_at_prev_index() -> None:
     for frames in appends:
         _, _, _, _, prev_index, _, commit_index, _ = Protocols.APPEND_ENTRIES.decode_request(frames[1:])
         assert commit_index <= prev_index
-
-
-# --- local updates ----------------------------------------------------------------------------------------------------
-
-
-def propose(peer: Peer, *updates: tuple[bytes, bytes]) -> None:
-    """Propose (request id, data) pairs from the peer's own application."""
-    peer.call_soon(lambda: peer.running.receive_local_updates(updates, peer.now(), peer.wall_seconds()))
-
-
-def test_follower_forwards_local_updates() -> None:
-    """The follower applies them after four messages: updates, append, acknowledgment and commit notice."""
-    cluster, (_, follower, _) = settled(delay=0.01)
-    assert follower.running.accepts_local_updates
-    for _ in range(2):
-        began = cluster.now
-        propose(follower, *((new_request_id(cluster.wall), data) for data in (b"one", b"two")))
-        expected = [entry.data for entry in follower.applied] + [b"one", b"two"]
-        cluster.run_until(lambda expected=expected: [entry.data for entry in follower.applied] == expected)
-        assert cluster.now - began == pytest.approx(4 * cluster.delay)
-    assert len([frames for *_, frames in cluster.sent if frames[1] == UPDATES]) == 2
-
-
-def test_splits_forwarded_updates_into_batches() -> None:
-    cluster, (_, follower, _) = started()
-    cluster.run(1.0)
-    sizes = [1] * 2000 + [200_000] * 3 + [300_000, 1]
-    propose(follower, *((new_request_id(cluster.wall), b"x" * size) for size in sizes))
-    cluster.run(1.0)
-    assert [len(entry.data) for entry in follower.applied if entry.is_state] == sizes
-    assert len([frames for *_, frames in cluster.sent if frames[1] == UPDATES]) == 8
-
-
-def test_forwarded_duplicate_keeps_waiting_client() -> None:
-    cluster, (leader, follower, _) = started(delay=0.01)
-    cluster.run(1.0)
-    request_id = cluster.update(leader.id, b"data")
-    propose(follower, (request_id, b"data"))
-    cluster.run(1.0)
-    assert cluster.committed(request_id) is not None
-    propose(follower, (request_id, b"data"))
-    propose(leader, (request_id, b"data"))
-    cluster.run(1.0)
-    assert follower.data == [b"data"]
-
-
-def test_invalid_local_updates_are_harmless() -> None:
-    cluster, _ = started()
-    cluster.run(1.0)
-    for peer in cluster.peers.values():
-        propose(peer, (new_request_id(cluster.wall), b""), (b"short", b"data"))
-        propose(peer, (new_request_id(cluster.wall), peer.id.encode()))
-    cluster.run(1.0)
-    assert {entry.data for entry in cluster.leader().applied if entry.is_state} == {b"1", b"2", b"3"}
-
-
-def test_does_not_forward_to_possible_zmq_raft_leader() -> None:
-    follower = Follower(1, 1, 2, term=5)
-    follower.send(append(5, 3, 2, 0))
-    updates = iter([(new_request_id(follower.cluster.wall), b"data")])
-    assert not follower.peer.running.accepts_local_updates
-    follower.peer.call_soon(lambda: follower.peer.running.receive_local_updates(updates, 0.0, 0.0))
-    follower.cluster.run(0.01)
-    assert next(updates, None) is None
-    follower.cluster.inject("1", 0xFFFFFFFF, Protocols.CAPABILITIES.encode_request(CAPABILITIES, SECRET, "2", b"run"))
-    follower.send(append(5, 3, 2, 0))
-    assert follower.peer.running.accepts_local_updates
-    assert [frames for *_, frames in follower.cluster.sent if frames[1] == UPDATES] == []

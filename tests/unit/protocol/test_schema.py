@@ -47,7 +47,7 @@ REQUESTS = {
     "READ_INDEX": (b"zmqraft.read", b"secret"),
     "SNAPSHOT_REQUESTS": (b"zmqraft.requests", b"secret"),
     "DISK_NOTICE": (b"zmqraft.disk", b"secret", "01"),
-    "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data", "01"),
+    "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data"),
     "STATE_BROADCAST": (b"secret", 5, 1235, [ENTRY]),
 }
 
@@ -142,7 +142,6 @@ def test_truncated_request_is_rejected_or_valid(schema: ModuleType, name: str) -
         "REQUEST_PACKED_ENTRIES": 3,
         "REQUEST_LOG_STATUS": 2,
         "STATE_BROADCAST": 3,
-        "UPDATES": 4,
     }.get(name, len(frames))
     for count in range(len(frames)):
         if count < required:

@@ -16,14 +16,13 @@ import hmac
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from operator import ne
 from random import Random
 from typing import Any, NamedTuple
 
 from zmqraft import constants
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
-from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
@@ -325,28 +324,6 @@ class Engine:
         """Handle a message from the ROUTER socket, identity frame first. Return whether an iteration is needed."""
         return self.open_intake(now, wall_seconds).offer(frames) or self.receive_request(*split_entries([*frames]), now)
 
-    @property
-    def accepts_local_updates(self) -> bool:
-        """Whether `receive_local_updates` can reach the leader. A zmq-raft leader would ignore forwarded updates."""
-        return self.raft.is_leader or bool(self._identities.is_zmqraft(self.raft.leader_id or ""))
-
-    def receive_local_updates(self, updates: Iterable[tuple[bytes, bytes]], now: float, wall_seconds: float) -> None:
-        """Accept (request id, data) pairs from the local application, or forward them to the leader.
-
-        No replies are sent. Updates with an invalid id or without data are dropped. If `accepts_local_updates` is
-        false, all updates are dropped.
-        """
-        # Consume the iterable even if the updates are dropped, because the application keeps adding to it until then.
-        updates = [update for update in updates if len(update[0]) == constants.REQUEST_ID_SIZE and update[1]]
-        if self.raft.is_leader:
-            intake = self.open_intake(now, wall_seconds)
-            for request_id, data in updates:
-                message = [LOCAL_IDENTITY, request_id, constants.REQUEST_UPDATE, self.settings.secret, data]
-                if not intake.offer(message):
-                    self.receive_request(message, None, now)
-        elif self.accepts_local_updates:
-            self._outbound.forward(updates)
-
     def append_local(self, term: int, payloads: Sequence[bytes]) -> int | None:
         """Append entries of an exclusive state machine to this leader's log, either all of them or none.
 
@@ -520,7 +497,7 @@ class Engine:
         """Handle a message from the DEALER socket of a peer. Drop it unless it matches a request in flight.
 
         Returns whether an iteration is needed. That is often not the case: an idle leader mostly receives heartbeat
-        responses, and a follower mostly receives acknowledgments for forwarded updates.
+        responses.
         """
         self._is_synced = False
         fast_path = self.fast_path
@@ -613,9 +590,9 @@ class Engine:
             return self._begin_full_iteration(now)
         if not raft.is_leader:
             self.writer.write()
-            return outbound.begin_iteration(now)
+            return outbound.begin_iteration()
         self._propose(now)
-        actions = outbound.begin_iteration(now)
+        actions = outbound.begin_iteration()
         proposals = self.writer.proposals
         if proposals is not None and outbound.send_new(actions, proposals, now):
             return actions
@@ -630,7 +607,7 @@ class Engine:
         self.writer.write()
         if self.raft.is_leader:
             self._propose(now)
-        actions = self._outbound.begin_iteration(now)
+        actions = self._outbound.begin_iteration()
         if self.transfer.attempt is not None or self.raft.is_removed:
             self.transfer.advance(actions, self.link_urls, now)
             self._after_step()
@@ -824,7 +801,7 @@ class Engine:
 
     @property
     def has_client_work(self) -> bool:
-        """Whether `on_apply` has queued work for an iteration. Local updates need no reply, so they queue no work."""
+        """Whether `on_apply` has queued work for an iteration. On a follower, it usually has not."""
         return self.has_replies or self._clients.config_updates.deadline < math.inf
 
     def take_replies(self) -> ReplyQueue:

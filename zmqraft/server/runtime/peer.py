@@ -15,7 +15,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from random import Random
 from typing import Any, TypeVar
@@ -331,23 +331,6 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             ClosedError: The peer is not running.
         """
         return self._started().local_updates.update(data, request_id, timeout)
-
-    @property
-    def accepts_proposals(self) -> bool:
-        """Whether `propose` can reach the leader. False if the leader is a zmq-raft peer."""
-        return self.leader_id is None or self.engine.accepts_local_updates
-
-    def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
-        """Submit updates to the leader without waiting for an acknowledgement.
-
-        This bypasses the client, so it is much faster than `update`, but failures are not reported. Retry after the
-        next ``leader`` event. If an update is still not applied shortly afterwards, call `update` with the same request
-        id.
-
-        Args:
-            updates: ``(request_id, data)`` pairs.
-        """
-        self.call_soon(lambda: self.engine.receive_local_updates(updates, time.monotonic(), time.time()))
 
     def wait_applied(self, index: int) -> Future[int]:
         """Wait until this peer has applied an entry, so that local reads include it.

@@ -40,7 +40,7 @@ _READ_ONLY = {
     constants.PEER_STATUS,
 }
 #: Frame counts, including the routing id, of the message types that clients send too. Peers append their id.
-_CLIENT_FRAMES = {constants.CAPABILITIES: 4, constants.UPDATES: 6}
+_CLIENT_FRAMES = {constants.CAPABILITIES: 4}
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 _ZAP_REQUEST_FRAMES = 7
 _ZAP_OK = b"200"

@@ -34,8 +34,6 @@ __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
 SECRET = b"simulated"
 #: The number of recent requests kept per peer, for checking its responses.
 _REQUESTS_KEPT = 512
-#: The frames in a client's batch: identity, message id, type, secret, table and data. A follower appends its id.
-_CLIENTS_UPDATES_FRAMES = 6
 #: Leader messages other than AppendEntries.
 _OTHER_LEADER_MESSAGES = frozenset(
     {
@@ -289,9 +287,6 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.invariants.before_install(peer, snapshot)
         self.on_operation(peer, "installation")
 
-    def on_propose(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
-        self.responses.on_propose(peer, request_ids)
-
     def on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         self.invariants.on_apply(peer, batch)
         self.responses.on_apply(peer, (batch.request_id(position) for position in range(len(batch))))
@@ -367,9 +362,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.responses.on_request(peer, frames, frames[1])
         elif frames[2] == constants.UPDATES:
             ids = [update.request_id for update in unpack(0, *frames[4:6])]
-            self.on_propose(peer, ids)
-            if len(frames) == _CLIENTS_UPDATES_FRAMES:
-                self.responses.on_request(peer, frames, ids[-1])
+            self.responses.on_batch(peer, ids)
+            self.responses.on_request(peer, frames, ids[-1])
         peer.deliver("", frames)
 
     def _on_reply(self, source: str, target: str, frames: list[bytes]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from zmqraft.api import SnapshotBase
@@ -117,9 +117,6 @@ class Environment(Generic[_Peer]):
 
     def on_role_change(self, peer: _Peer) -> None:
         """Called after the peer's role or term has changed."""
-
-    def on_propose(self, peer: _Peer, request_ids: Iterable[bytes]) -> None:
-        """Called when the peer receives local updates, or updates forwarded by a follower."""
 
     def on_apply(self, peer: _Peer, batch: EntryBatch) -> None:
         """Called after the state machine has applied a batch."""

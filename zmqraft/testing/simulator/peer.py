@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -186,18 +186,6 @@ class SimulatedHandle(Emitter):
     @property
     def is_admitted(self) -> bool:
         return self._peer.running.raft.is_admitted
-
-    @property
-    def accepts_proposals(self) -> bool:
-        return self.leader_id is None or self._peer.running.accepts_local_updates
-
-    def propose(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
-        def propose() -> None:
-            batch, peer = [*updates], self._peer
-            self._cluster.on_propose(peer, (request_id for request_id, _ in batch))
-            peer.running.receive_local_updates(batch, peer.now(), peer.wall_seconds())
-
-        self.call_soon(propose)
 
     def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Future[Any]:
         return self._peer.local_updates.update(data, request_id, timeout)

@@ -148,8 +148,8 @@ class ResponseTracker:
             if len(requests) > _REQUESTS_KEPT:
                 del requests[next(iter(requests))]
 
-    def on_propose(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
-        """Record local or forwarded updates.
+    def on_batch(self, peer: SimulatedPeer, request_ids: Iterable[bytes]) -> None:
+        """Record the updates of a batch.
 
         The peer need not respond to an earlier client request with the same id, which it may have dropped.
         """

@@ -205,12 +205,11 @@ class ClientRequests:
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.UPDATES`."""
         table: bytes
-        _, _, table, data, peer_id = Protocols.UPDATES.decode_request(frames)
+        _, _, table, data = Protocols.UPDATES.decode_request(frames)
         updates = unpack(0, table, data)
         if not 0 < len(updates) <= constants.UPDATES_MAX:
             raise RemoteProtocolError(f"a message must have 1 to {constants.UPDATES_MAX} updates, not {len(updates)}")
-        if peer_id is None:
-            check_request_id(message_id)
+        check_request_id(message_id)
         for update in updates:
             if update.type != EntryType.STATE or update.term:
                 raise RemoteProtocolError(f"an update cannot have type {update.type} and term {update.term}")
@@ -218,17 +217,12 @@ class ClientRequests:
             self._redirect(identity, message_id, len(updates))
             return
         ids = [update.request_id for update in updates]
-        client = identity if peer_id is None else LOCAL_IDENTITY
-        if peer_id is None or not self.intake.offer([LOCAL_IDENTITY, ids[0], *frames[:4]]):
-            for update in updates:
-                is_small = len(update.data) <= self._settings.max_log_entry_data_size
-                if is_small and self._find_request(update.request_id) is None:
-                    self._add_update(client, update.request_id, update.data, LOCAL_IDENTITY)
+        for update in updates:
+            is_small = len(update.data) <= self._settings.max_log_entry_data_size
+            if is_small and self._find_request(update.request_id) is None:
+                self._add_update(identity, update.request_id, update.data, LOCAL_IDENTITY)
         last = self._find_request(ids[-1]) or 0
-        if peer_id is not None:
-            self._raft.request_commit_notice(peer_id, last)
-            self._reply(identity, message_id, [])
-        elif [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
+        if [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
         elif self.intake.find(ids[-1]):
             self._waiting.add(last, identity, message_id, 0)
@@ -240,7 +234,7 @@ class ClientRequests:
         check_request_id(message_id)
         count = 1
         if frames[0] == constants.UPDATES:
-            _, _, table, data, *_ = Protocols.UPDATES.decode_request(frames)
+            _, _, table, data = Protocols.UPDATES.decode_request(frames)
             count = len(unpack(0, table, data))
         self.rejected[_EXCLUSIVE] += count
         self._reply(identity, message_id, [_EXCLUSIVE_REPLY])
@@ -256,7 +250,7 @@ class ClientRequests:
         encode = Protocols.REQUEST_UPDATE.encode_response
         if index <= self.last_applied:
             self._reply(identity, message_id, encode(True, index))
-        elif identity != LOCAL_IDENTITY:  # A forwarded update must not displace a waiting client.
+        else:
             self._waiting.add(index, identity, message_id, 0)
             self._reply(identity, message_id, encode(True))
 

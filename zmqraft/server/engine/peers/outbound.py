@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from zmqraft import constants
@@ -26,7 +25,7 @@ from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
-from zmqraft.protocol.packing import pack, pack_updates
+from zmqraft.protocol.packing import pack
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import Identities, Rejection
@@ -53,8 +52,6 @@ _SILENCE_TIMEOUT = 2.5
 _RECONNECT_INTERVAL = 0.5
 #: The bandwidth assumed for the timeout of a large request to a zmq-raft peer, in bytes per second.
 _BANDWIDTH_MIN = 1_000_000
-#: Maximum bytes of local updates that a follower forwards per message. A single update may exceed it.
-_FORWARD_SIZE_MAX = 256 * 1024
 #: Maximum retries before a snapshot transfer restarts, because another process may be serving the peer's URL by now.
 _CHUNK_RETRIES_MAX = 20
 
@@ -106,8 +103,6 @@ class OutboundRpcs:
         self._reconnect_at: dict[str, float] = {}
         #: Whether to request the capabilities of all unidentified peers, even when this peer is not the leader.
         self.queries_all = False
-        # Updates to forward to the leader. They accumulate while a batch is in flight.
-        self._forwarded: deque[tuple[bytes, bytes]] = deque()
         # Cache of the last append, which most followers share: the key, then the result of `_encode_append`.
         self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = (None, [], EntryBatch.empty(1), None)
         #: Whether a request has timed out since the last call of `next_query_at`, which may make a query due.
@@ -170,7 +165,6 @@ class OutboundRpcs:
         A former leader reconnects to discard queued entries. Other roles keep their connections, because on a
         high-latency link a handshake takes longer than an election.
         """
-        self._forwarded.clear()
         for peer in list(self.peers.values()):
             self._reset_peer(peer, reconnects=was_leader)
 
@@ -270,7 +264,7 @@ class OutboundRpcs:
             return True
         if not self._raft.is_leader:
             peer.close_requests(count, now)
-            return len(self._forwarded) > 0
+            return False
         term, success, conflict_index, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
         reply = AppendReply(self._checked_term(term), success, conflict_index)
         peer.close_requests(count, now)
@@ -337,40 +331,11 @@ class OutboundRpcs:
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
-    def forward(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
-        """Queue updates for the leader, which must run zmqraft. A role or term change drops the queue."""
-        self._forwarded.extend(updates)
-
-    def _send_forwarded(self, actions: list[LinkAction], now: float) -> None:
-        """Forward the next batch of updates once the previous one is acknowledged or has timed out."""
-        peer = self.peers.get(self._raft.leader_id or "")
-        if peer is None:
-            return
-        if now >= peer.deadline:
-            # The application retries updates that do not reach the log.
-            peer.abandon_requests()
-        if peer.outstanding or not self._forwarded:
-            return
-        updates: list[tuple[bytes, bytes]] = []
-        size = 0
-        for update in itertools.islice(self._forwarded, constants.UPDATES_MAX):
-            size += len(update[1])
-            if updates and size > _FORWARD_SIZE_MAX:
-                break
-            updates.append(update)
-        for _ in updates:
-            self._forwarded.popleft()
-        frames = self._encode(Protocols.UPDATES, *pack_updates(updates), self._raft.id)
-        actions.append(LinkAction(peer.id, peer.request(frames, None, self._append_timeouts[True], now), keep=True))
-        self._sent_to.add(peer.id)
-
-    def begin_iteration(self, now: float) -> list[LinkAction]:
-        """Start a loop iteration, and return its connection resets and forwarded updates."""
+    def begin_iteration(self) -> list[LinkAction]:
+        """Start a loop iteration, and return its connection resets."""
         actions = [LinkAction(peer_id, None) for peer_id in self._resets]
         self._resets = []
         self._sent_to = set()
-        if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
-            self._send_forwarded(actions, now)
         return actions
 
     def send(
