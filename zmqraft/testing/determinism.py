@@ -7,20 +7,24 @@ seeds. If their states diverge, the state machine depends on one of these inputs
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+import importlib
+import importlib.util
 import inspect
 import json
 import os
 import random
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 import zmqraft.asyncio
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.testing.replicas import import_module_at, shifted_clock
 
 #: The clock offset between replicas, in seconds.
 _CLOCK_STEP = 7919.0
@@ -142,7 +146,7 @@ def _run_replica(number: int, location: tuple[str, str, str], lines: str, timeou
 
 def _replica(number: int, module: str, path: str, name: str) -> None:
     random.seed(number)
-    machine = getattr(import_module_at(module, path), name)()
+    machine = getattr(_import_module_at(module, path), name)()
     for index, line in enumerate(sys.stdin, 1):
         request_id = (1_800_000_000).to_bytes(4, "big") + index.to_bytes(8, "big")
         entry = LogEntry(index, 1, EntryType.STATE, request_id, bytes.fromhex(line))
@@ -151,6 +155,33 @@ def _replica(number: int, module: str, path: str, name: str) -> None:
         print(json.dumps([hashlib.sha256(state.encode()).hexdigest(), state[:200]]))
 
 
+@contextlib.contextmanager
+def _shifted_clock(seconds: float) -> Iterator[None]:
+    """Shift `time.time` and `time.time_ns`. ``datetime.now()`` differs anyway, as replicas run sequentially."""
+    clock, clock_ns = time.time, time.time_ns
+    time.time = lambda: clock() + seconds
+    time.time_ns = lambda: clock_ns() + int(seconds * 1e9)
+    try:
+        yield
+    finally:
+        time.time, time.time_ns = clock, clock_ns
+
+
+def _import_module_at(name: str, path: str | None) -> ModuleType:
+    """Import a module by name, or else from ``path``, as needed for test modules that pytest imported."""
+    if name == "__main__":
+        name = "__main__ of the test"  # this process has its own
+    with contextlib.suppress(ImportError):
+        return importlib.import_module(name)
+    spec = importlib.util.spec_from_file_location(name, path or "")
+    if spec is None or spec.loader is None:
+        raise ImportError(f"cannot import {name} from {path}")
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
+    spec.loader.exec_module(module)
+    return module
+
+
 if __name__ == "__main__":
-    with shifted_clock(int(sys.argv[1]) * _CLOCK_STEP):
+    with _shifted_clock(int(sys.argv[1]) * _CLOCK_STEP):
         _replica(int(sys.argv[1]), *sys.argv[2:])
