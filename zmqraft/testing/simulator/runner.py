@@ -14,7 +14,6 @@ from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import ClusterInfo, ClusterInfoRequest, MessageRequest, Request, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.protocol import new_request_id
-from zmqraft.replicated.runner import Runner
 from zmqraft.testing.simulator.network import Network
 
 _T = TypeVar("_T")
@@ -122,7 +121,7 @@ class _Signal:
         return is_set
 
 
-class SimulatedRunner(Runner):
+class SimulatedRunner:
     """Runs all tasks of a process in the simulator's thread."""
 
     def __init__(self, cluster: ClientNetwork, process: Process, random: Random) -> None:
