@@ -25,7 +25,6 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated import Client, KeyValue, Observer
-from zmqraft.replicated.values import UnknownHereError
 from zmqraft.server.config.settings import Settings
 
 _STATUS_NO_MATCH = 1
@@ -185,7 +184,7 @@ def _client(cluster: ClusterAddress, request_id: bytes | None = None) -> Iterato
         raise RequestTimeoutError(f"the write may still take effect; {advice}") from error
     except ZmqRaftError:
         raise
-    except (ValueError, UnknownHereError) as error:
+    except ValueError as error:
         raise click.ClickException(str(error)) from error
 
 

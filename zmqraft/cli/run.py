@@ -22,13 +22,13 @@ import click
 
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
-from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError, ZmqRaftError
+from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.server.config.settings import Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 
 if TYPE_CHECKING:
     from zmqraft.replicated import Replicated
-    from zmqraft.replicated.node import Node
+    from zmqraft.replicated.node.node import Node
     from zmqraft.server.runtime.peer import ZmqRaft
 
 logger = logging.getLogger(__name__)
@@ -189,6 +189,7 @@ class _Supervisor:
                 from zmqraft.replicated.peer import host
 
                 owner, peer = host(self._settings, objects, stopped=lambda: self.is_stopping)
+                owner.claim_start()
             else:
                 owner = peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
         except ClosedError:
@@ -207,6 +208,9 @@ class _Supervisor:
                         command = f"zmqraft member add -c FILE {shlex.quote(peer.url)}"
                         notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
                 while not self.is_stopping and not peer.wait_closed(0):
+                    # A node can fail while its peer keeps running.
+                    if isinstance(error := owner.error, PeerFailedError):
+                        raise error
                     self._wait()
         except ZmqRaftError:
             if peer.error is None:

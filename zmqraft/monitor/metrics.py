@@ -128,9 +128,11 @@ class _Families:
         text = "Number of times that the replicated objects became unusable."
         yield self._family(CounterMetricFamily, "objects_failures", text, {(): objects["failures"]})
         samples: dict[tuple[str, str], int] = {}
-        for command, count in objects["commands"].items():
-            errors = objects["failedCommands"].get(command, 0)
-            samples |= {(command, "result"): count - errors, (command, "exception"): errors}
+        for command, counts in objects["commands"].items():
+            samples |= {
+                (command, "result"): counts["calls"] - counts["failed"],
+                (command, "exception"): counts["failed"],
+            }
         text = "Number of applied commands, by name and outcome."
         yield self._family(CounterMetricFamily, "commands", text, samples, "command", "outcome")
 

@@ -145,7 +145,7 @@ class Node:
         self.on_change: Callable[[], None] = lambda: None
         #: Called in the peer's thread with the id of a new leader, or None, and the reason.
         self.on_leader: Callable[[str | None, str], None] = lambda leader_id, reason: None
-        self._config = config
+        self.config = config
         self._opened: tuple[Member, RaftPeer] | None = None
         self._lock = threading.Lock()
         self._error: BaseException | None = None
@@ -158,7 +158,7 @@ class Node:
 
     def new_session(self) -> CallSession:
         """Return a session for requests to the leader. Its owner must pass it each new `route`."""
-        config = self._config
+        config = self.config
         peers: list[tuple[str | None, str]] = [*{**config.peers, **config.local_urls}.items()]
         session = CallSession(peers, config.secret, config.id, follows_bootstrap=True)
         session.local_urls = dict(config.local_urls)
@@ -238,9 +238,9 @@ class Node:
 
     def open_peer(self, stopped: Callable[[], bool]) -> RaftPeer:
         """Lock and open the data directory. Call this before `start` to fail instead of standing by."""
-        assert self._config.open_peer is not None
-        member = Member(self.id, self.catalog, self._config.limits, self.platform, self._on_change)
-        self._opened = (member, self._config.open_peer(member, stopped))
+        assert self.config.open_peer is not None
+        member = Member(self.id, self.catalog, self.config.limits, self.platform, self._on_change)
+        self._opened = (member, self.config.open_peer(member, stopped))
         return self._opened[1]
 
     def _take_over(self) -> Member | None:
