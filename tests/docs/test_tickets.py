@@ -1,0 +1,227 @@
+"""The service in examples/tickets keeps every acknowledged sale through the deploys of a normal team."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import random
+import threading
+from collections.abc import Iterator
+from decimal import Decimal
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.applications import ScriptCluster
+from support.command import WAIT_TIMEOUT_S, free_ports
+from support.local_cluster import wait_for
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "tickets"
+HOSTS = "abc"
+WORKERS = 2
+
+#: Each edit is a list of text replacements in the example.
+Edit = list[tuple[str, str]]
+
+SEAT_LIMIT: Edit = [
+    ('PRICE = Decimal("25.00")', 'PRICE = Decimal("30.50")'),
+    (
+        "        self.seats[seat] = Ticket(",
+        "        if len(self.seats_of(user)) >= 4:\n"
+        "            raise SeatUnavailableError('at most four seats per user')\n"
+        "        self.seats[seat] = Ticket(",
+    ),
+]
+RENAMED_COMMAND: Edit = [("def pay(self", "def purchase(self"), ("office.pay", "office.purchase")]
+NEW_FIELDS: Edit = [
+    ("    paid: bool = False\n", "    paid: bool = False\n    gate: int = 1\n    barcode: UUID = NEW_BARCODE\n"),
+    ("HOLD_SECONDS = 600\n", "HOLD_SECONDS = 600\nNEW_BARCODE = pydantic.Field(default_factory=uuid4)\n"),
+]
+TYPO: Edit = [("self.revenue += ticket.price", "self.revenu += ticket.price")]
+MIGRATION: Edit = [
+    ("import Replicated, Table, command", "import Replicated, Table, command, unknown_fields"),
+    ("    price: Decimal\n", "    cents: int = 0\n"),
+    ("price=PRICE", "cents=int(PRICE * 100)"),
+    ("self.revenue = Decimal(0)", "self.revenue_cents = 0"),
+    ("self.revenue += ticket.price", "self.revenue_cents += ticket.cents"),
+    ("revenue=office.revenue", "revenue=office.revenue if office.version < 2 else Decimal(office.revenue_cents) / 100"),
+    (
+        "class BoxOffice(Replicated):\n",
+        """class BoxOffice(Replicated):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        self.revenue_cents = int(self.revenue * 100)
+        del self.revenue
+        for ticket in self.seats.values():
+            ticket.cents = int(unknown_fields(ticket)["price"] * 100)
+
+""",
+    ),
+]
+
+
+def price_of(ticket: dict[str, Any]) -> Decimal:
+    return Decimal(ticket["price"]) if "price" in ticket else Decimal(ticket["cents"]) / 100
+
+
+class Service:
+    """Three hosts, and buyers that keep using them."""
+
+    def __init__(self, cluster: ScriptCluster) -> None:
+        self.cluster = cluster
+        self.ports = dict(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
+        #: The acknowledged holds and payments, by seat.
+        self.held: dict[str, dict[str, Any]] = {}
+        self.sold: dict[str, dict[str, Any]] = {}
+        self.unexpected: list[object] = []
+        self.is_stopping = threading.Event()
+        self._releases = itertools.count()
+        self._seats = itertools.count()
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def release(self, *edits: Edit) -> str:
+        """Write the example with edits to a new directory, and return its name."""
+        name = f"release{next(self._releases)}"
+        (self.cluster.directory / name).mkdir()
+        sources = {path.name: path.read_text(encoding="utf-8") for path in EXAMPLE.glob("*.py")}
+        for old, new in itertools.chain(*edits):
+            assert any(old in source for source in sources.values()), old
+            sources = {file: source.replace(old, new) for file, source in sources.items()}
+        self.cluster.write(f"{name}/app.py", sources["app.py"])
+        (self.cluster.directory / name / "box_office.py").write_text(sources["box_office.py"], encoding="utf-8")
+        return name
+
+    def start(self, release: str, hosts: str = HOSTS) -> None:
+        for host in hosts:
+            options = f"--app-dir {release} --port {self.ports[host]} --workers {WORKERS} --no-access-log"
+            timeouts = f"--timeout-worker-healthcheck {WAIT_TIMEOUT_S:.0f}"
+            self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), *timeouts.split(), PEER=host)
+        for process in (self.cluster.running[host] for host in hosts):
+            process.wait_until(
+                lambda log=process.log: sum("startup complete" in line for line in log) == WORKERS, "the workers"
+            )
+
+    def deploy(self, *edits: Edit) -> None:
+        """Restart the hosts one by one."""
+        release = self.release(*edits)
+        for host in HOSTS:
+            self.cluster.running[host].stop()
+            self.cluster.kill(host)
+            self.start(release, host)
+
+    # --- the buyers ---------------------------------------------------------------------------------------------------
+
+    def request(self, host: str, method: str, path: str, key: str = "") -> tuple[int, Any]:
+        with contextlib.closing(HTTPConnection("127.0.0.1", self.ports[host], timeout=WAIT_TIMEOUT_S)) as connection:
+            connection.request(method, path, headers={"Idempotency-Key": key})
+            response = connection.getresponse()
+            return response.status, None if response.status == 500 else json.load(response)
+
+    def post(self, path: str, key: str = "") -> tuple[int, Any]:
+        """Retry on any host until there is a definite response."""
+        while not self.is_stopping.is_set():
+            with contextlib.suppress(OSError, HTTPException):
+                if (response := self.request(random.choice(HOSTS), "POST", path, key))[0] != 503:
+                    return response
+            self.is_stopping.wait(0.05)
+        return 503, None
+
+    def hold(self, user: str) -> tuple[str, int]:
+        seat = f"S{next(self._seats)}"
+        status, ticket = self.post(f"/seats/{seat}/hold?user={user}", seat)
+        if status == 200:
+            self.held[seat] = ticket
+        return seat, status
+
+    def pay(self, seat: str) -> int:
+        status, ticket = self.post(f"/seats/{seat}/payment?code={self.held[seat]['code']}")
+        if status == 200:
+            self.sold[seat] = ticket
+        return status
+
+    def keep_buying(self) -> None:
+        # The pause leaves CPU time for the hosts that are starting.
+        while not self.is_stopping.wait(0.05):
+            seat, status = self.hold(f"user{random.getrandbits(40)}")
+            # A hold that ran twice would find its own seat taken. A payment fails while the typo is deployed.
+            statuses = status, self.pay(seat) if status == 200 else 503
+            if statuses[0] not in (200, 503) or statuses[1] not in (200, 500, 503):
+                self.unexpected.append((seat, statuses))
+
+    def check(self, *, expects_sales: bool = True) -> dict[str, Any]:
+        """Wait for more traffic, check that every host has all that was acknowledged, and return the seats."""
+        progress = self.sold if expects_sales else self.held
+        count = len(progress)
+        wait_for(lambda: len(progress) >= count + 5, "more sales")
+        for host in HOSTS * WORKERS:
+            held, sold = dict(self.held), dict(self.sold)
+            status, sales = self.request(host, "GET", "/seats")
+            assert status == 200, sales
+            seats = sales["seats"]
+            for seat, ticket in (held | sold).items():
+                assert (seats[seat]["user"], seats[seat]["code"]) == (ticket["user"], ticket["code"])
+                assert seats[seat]["paid"] or seat not in sold
+                # Between the deploy and the upgrade, new code cannot show the price of an old ticket.
+                assert price_of(ticket) in (price_of(seats[seat]), 0)
+            assert Decimal(sales["revenue"]) == sum(price_of(ticket) for ticket in seats.values() if ticket["paid"])
+        assert self.unexpected == []
+        return seats
+
+
+@pytest.fixture
+def service(tmp_path: Path) -> Iterator[Service]:
+    with ScriptCluster(tmp_path) as cluster:
+        service = Service(cluster)
+        service.start(service.release())
+        buyers = [threading.Thread(target=service.keep_buying) for _ in range(3)]
+        for buyer in buyers:
+            buyer.start()
+        try:
+            yield service
+        finally:
+            service.is_stopping.set()
+            for buyer in buyers:
+                buyer.join()
+
+
+def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
+    for _ in range(10):
+        assert service.pay(service.hold("ada")[0]) == 200
+    service.check()
+
+    service.deploy(SEAT_LIMIT)
+    assert service.hold("ada")[1] == 409
+    assert {price_of(ticket) for ticket in service.check().values()} == {25, Decimal("30.50")}
+
+    service.deploy()  # a rollback
+    assert service.hold("ada")[1] == 200
+    service.check()
+
+    service.deploy(RENAMED_COMMAND)
+    service.check()
+
+    service.deploy(RENAMED_COMMAND, NEW_FIELDS)
+    assert {ticket["gate"] for ticket in service.check().values()} == {1}
+
+    service.deploy(RENAMED_COMMAND, NEW_FIELDS, TYPO)
+    seat, _ = service.hold("bob")
+    assert service.pay(seat) == 500
+    before = service.check(expects_sales=False)
+    assert not before[seat]["paid"]
+
+    service.deploy(RENAMED_COMMAND, NEW_FIELDS, MIGRATION)
+    assert service.pay(seat) == 200
+    assert {ticket["cents"] for ticket in service.check().values()} == {2500, 3050}
+
+    for host in HOSTS:
+        service.cluster.kill(host)
+    service.start(service.release(RENAMED_COMMAND, NEW_FIELDS, MIGRATION, SEAT_LIMIT[:1]))
+    after = service.check()
+    assert price_of(service.held[service.hold("eve")[0]]) == Decimal("30.5")
+    assert all(after[seat]["barcode"] == ticket["barcode"] for seat, ticket in before.items())
+    assert sum(ticket["user"] == "ada" for ticket in after.values()) == 11
