@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,19 +11,15 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def replicas(request: pytest.FixtureRequest) -> Iterator[Replicas]:
-    """Run commands on simulated peers.
+def replicas() -> Replicas:
+    """Run commands as real transactions, in memory and with virtual time.
 
     Create a peer with ``peer = replicas(counter)``, then call ``peer.apply(counter.add, 5)``.
 
-    The test fails if the replicas diverge, or if a command modifies the state and then raises an exception.
-
-    Yields:
-        A `Replicas` factory, seeded from the test's id.
+    Returns:
+        The class `~zmqraft.testing.replicas.SimulatedPeer`.
     """
     # Imported lazily, because pytest loads this plugin in every project that has zmqraft installed.
-    from zmqraft.testing.replicas import Replicas
+    from zmqraft.testing.replicas import SimulatedPeer
 
-    created = Replicas(zlib.crc32(request.node.nodeid.encode()))
-    yield created
-    created.finish()
+    return SimulatedPeer

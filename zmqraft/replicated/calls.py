@@ -54,6 +54,24 @@ def value_types(types: object) -> list[type]:
     return classes
 
 
+def hash_key(idempotency_key: str) -> bytes:
+    """Return an idempotency key as it is sent. Raises TypeError if it is not a string."""
+    if not isinstance(idempotency_key, str):
+        raise TypeError(f"idempotency_key must be a string, not {shown(idempotency_key)}")
+    return hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
+
+
+def encode_arguments(codec: Codec, name: str, arguments: dict[str, Any], size_max: int) -> bytes:
+    """Encode the arguments of the method ``name``. Raises TypeError or ValueError."""
+    try:
+        data = codec.encode(arguments)
+    except (TypeError, ValueError) as error:
+        raise (TypeError if isinstance(error, TypeError) else ValueError)(f"arguments of {name}: {error}") from None
+    if len(data) > size_max:
+        raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
+    return data
+
+
 class Channel:
     """A session and its driver, which all results of `CallerBase.options` share."""
 
@@ -101,9 +119,7 @@ class CallerBase(ABC):
         if timeout is not None:
             other._timeout = deadline_after(timeout, 0.0)
         if idempotency_key is not None:
-            if not isinstance(idempotency_key, str):
-                raise TypeError(f"idempotency_key must be a string, not {shown(idempotency_key)}")
-            other._key = hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
+            other._key = hash_key(idempotency_key)
         other._tracer = tracer or self._tracer
         return other
 
@@ -122,13 +138,8 @@ class CallerBase(ABC):
 
     async def _call(self, kind: Kind, name: str, codec: Codec, arguments: dict[str, Any]) -> Any:
         """Run a command or query."""
-        try:
-            data = codec.encode(arguments)
-        except (TypeError, ValueError) as error:
-            raise (TypeError if isinstance(error, TypeError) else ValueError)(f"arguments of {name}: {error}") from None
         key, size_max = (self._key, SIZE_MAX) if kind is Kind.COMMAND else (None, QUERY_SIZE_MAX)
-        if len(data) > size_max:
-            raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
+        data = encode_arguments(codec, name, arguments, size_max)
         if self._tracer is None:
             return decode_result(codec, await self._request(kind, name, data, key))
         with self._tracer.start_as_current_span(f"zmqraft {name}"):

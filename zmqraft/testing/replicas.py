@@ -1,333 +1,249 @@
-"""Runs replicated objects on simulated peers, to detect nondeterministic commands.
+"""Runs replicated objects with real transactions and virtual time, without threads, sockets or files.
 
-The pytest fixture ``replicas`` (see `zmqraft.pytest_plugin`) creates a `Replicas` for each test.
+The pytest fixture ``replicas`` (see `zmqraft.pytest_plugin`) is the class `SimulatedPeer`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import importlib
-import importlib.util
-import json
-import os
-import subprocess
-import sys
+import math
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import is_dataclass
+import warnings
+from collections.abc import Iterable
 from random import Random
-from types import ModuleType
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar, cast
 
-from zmqraft.errors import shown
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
-from zmqraft.replicated import Replicated
-from zmqraft.replicated.objects import BoundCommand
-from zmqraft.replicated.replica import Replica, decode_result, encode_call, named
-from zmqraft.replicated.values import Codec, fields_of
+from zmqraft.errors import ClosedError, CommandError
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.calls import encode_arguments, hash_key
+from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node.clock import LeaderClock
+from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
+from zmqraft.replicated.node.invoker import Invoker
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status, decode_result
+from zmqraft.replicated.node.worker import Job
+from zmqraft.replicated.peer import catalog_of
+from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store.catalog import Catalog, Objects
+from zmqraft.replicated.store.objects import BoundCommand, path_of, source_of
+from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.transaction import SIZE_MAX
+from zmqraft.replicated.store.view import View
 
-__all__ = ["NotReplicableError", "Replicas", "SimulatedPeer", "import_module_at", "shifted_clock"]
+__all__ = ["Replicas", "SimulatedPeer"]
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
-#: The clock offset between peers, in seconds.
-_CLOCK_STEP = 7919.0
-_TIMEOUT_S = 60.0
+_TERM: Final = 1
+_ENTRY_SIZE_MAX: Final = 1024 * 1024
+#: While there are leases, time passes in steps of this many microseconds, since the uptime ignores longer ones.
+_LEASE_STEP_US: Final = 250_000
+_CALLER: Final = Caller("", "test", KeyRole.PEER)
 
 
-class NotReplicableError(AssertionError):
-    """A command makes replicas diverge, or modifies the state and then raises an exception."""
+class InlineLeader:
+    """Drives an `Executor` in the calling thread, and commits each of its entries at once. Times are in seconds."""
+
+    def __init__(self, peer_id: str, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int) -> None:
+        #: The committed state. As on a follower, it results from applying the entries.
+        self.store = store
+        #: The virtual Unix time, in microseconds.
+        self.wall_us = self._started_us = wall_us
+        self._responses: dict[Request, tuple[Status, Any]] = {}
+        self._session: tuple[bytes, int] = (b"", 0)
+        invoker = Invoker(peer_id, limits, self.now)
+        manifest, clocks = manifests.encode(catalog), (self.now, self.wall_seconds)
+        self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
+        self.clock = LeaderClock(store, self.now())
+        self.executor = Executor(self.services, _TERM, store, self.clock, self.commit)
+        self._steps = self.executor.steps()
+
+    def now(self) -> float:
+        """Return the virtual monotonic time."""
+        return (self.wall_us - self._started_us) / 1e6
+
+    def wall_seconds(self) -> float:
+        """Return the virtual Unix time."""
+        # Readers truncate to microseconds, so a rounding error must not make it smaller.
+        return (self.wall_us + 0.5) / 1e6
+
+    def commit(self, proposal: Proposal) -> None:
+        """Apply an entry, and release its responses."""
+        for payload in proposal.payloads:
+            self.store = entries.apply(self.store, _TERM, payload)
+        self._responses.update((request, (status, value)) for request, status, value in proposal.responses)
+        self.executor.committed_cost += proposal.cost
+
+    def run(self) -> None:
+        """Do everything that is due."""
+        outcome = None
+        while isinstance(step := self._steps.send(outcome), Job) or step <= self.now() or self._has_backlog():
+            outcome = step.function() if isinstance(step, Job) else None
+
+    def _has_backlog(self) -> bool:
+        store = self.store
+        return (
+            timers.next_due_us(store.space(timers.SCHEDULE)) <= store.time_us
+            or timers.next_due_us(store.space(timers.EXPIRY)) <= store.uptime_us
+        )
+
+    def pass_time(self, seconds: float) -> None:
+        """Advance the clocks, and stop at each timer."""
+        end_us = self.wall_us + round(seconds * 1e6)
+        while self.wall_us < end_us:
+            # Skip the sweeps in between, so that a year passes as fast as a minute.
+            stop_us = min(end_us, timers.next_due_us(self.store.space(timers.SCHEDULE)))
+            if self.store.space(timers.EXPIRY).length:
+                stop_us = min(stop_us, self.wall_us + _LEASE_STEP_US)
+            self.wall_us = max(int(stop_us), self.wall_us + 1)
+            self.run()
+
+    def request(self, operation: Operation, caller: Caller = _CALLER) -> tuple[Status, Any]:
+        """Return the response to a write request."""
+        self.executor.inbox.append(request := Request(operation, caller, None, lambda _: None, 0))
+        self.run()
+        return self._responses.pop(request)
+
+    def call(self, invocation: Invocation) -> bytes:
+        """Run a command, and return its encoded result."""
+        while True:
+            self._session = session_id, number = self._session[0], self._session[1] + 1
+            status, results = self.request(Commands(session_id, number, None, [invocation]))
+            if status is Status.OK:
+                return cast(bytes, results[0])
+            self._session = self.request(OpenSession())[1], 0
 
 
 class SimulatedPeer:
-    """Applies commands like a `Peer`, but without a network.
+    """A cluster of one member in memory, for tests. The pytest fixture ``replicas`` is this class.
 
-    Two more replicas apply the commands later, with seeded lag, crashes and snapshots. One replica is restored from a
-    snapshot before each command. States are compared after every command.
+    Commands are real transactions, values are really encoded, and the objects become read-only views, as with a `Peer`.
+    But time stands still until `pass_time` is called, so `ObjectLimits.command_timeout` aborts nothing::
+
+        def test_hold_expires(replicas):
+            office = BoxOffice()
+            peer = replicas(office)
+            peer.apply(office.hold, "A1", "ada")
+            peer.pass_time(601)
+            assert "A1" not in office.seats
 
     Args:
-        objects: The replicated objects, by name.
-        seed: Determines the lag, crashes and snapshots.
+        objects: The objects to replicate: one, an iterable, or a mapping from name to object.
+        types: Value classes to support in addition to those in the annotations and the module of an object.
+        limits: Time and size limits. Defaults to ``ObjectLimits()``.
+
+    Raises:
+        TypeError: An object cannot be replicated.
+        ValueError: An object already belongs to a peer, or its name is invalid.
     """
 
-    def __init__(self, objects: Mapping[str, Replicated], seed: int) -> None:
-        self._initial = {name: copy.deepcopy(obj) for name, obj in objects.items()}
-        self._names = {id(obj): name for name, obj in objects.items()}
-        self._random = Random(seed)
-        self._results: dict[bytes, bytes] = {}
-        self._replica = Replica("0", objects, self._results.__setitem__)
-        self._time_us = time.time_ns() // 1000
-        self._log: list[LogEntry] = []
-        self._outcomes: list[bytes] = []
-        self._others = [self._new_replica(number) for number in (1, 2)]
-        self._snapshot: tuple[int, bytes] | None = None
-        self._write("hello", id="0", schema=self._replica.schema, members=["0"])
-        self._replica.guard()
+    def __init__(self, objects: Objects, *, types: Iterable[type] = (), limits: ObjectLimits | None = None) -> None:
+        self._types = [*types]
+        self._key: bytes | None = None
+        self._start(objects, limits or ObjectLimits(), Store({}), time.time_ns() // 1000)
 
-    def _new_replica(self, number: int) -> Replica:
-        return Replica(str(number), copy.deepcopy(self._initial))
+    def _start(self, objects: Objects, limits: ObjectLimits, store: Store, wall_us: int) -> None:
+        catalog = catalog_of(objects, self._types)
+        self._leader = leader = InlineLeader("test", catalog, limits, store, wall_us)
+        self._view = View(catalog, lambda: leader.store, leader.wall_seconds)
+        self._view.adopt(catalog)
+        # Shared with the results of `options`.
+        self._replacements: list[SimulatedPeer] = []
+        leader.run()
+        if failures := leader.executor.failures:
+            raise CommandError("; ".join(failures.values()))
+
+    def _check(self) -> None:
+        self._view.current()  # raises in a command
+        if self._replacements:
+            raise ClosedError("this peer was replaced; use the one that deploy() has returned")
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """Run a command on the replicas. Its exceptions propagate to the caller.
+        """Run a command as a transaction, like `Peer.apply`. If it raises an exception, nothing changes.
 
         Args:
-            command: A ``@command`` method of one of this peer's objects, such as ``counter.add``.
-            *args: Its positional arguments.
-            **kwargs: Its keyword arguments.
+            command: A `command` method of one of this peer's objects.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
 
         Returns:
-            The result of the command.
+            A copy of the command's result.
 
         Raises:
-            NotReplicableError: The replicas diverged, or the command modified the state and then raised.
-            TypeError: ``command`` is not a command of this peer's objects.
+            TypeError: ``command`` is not a command of this peer's objects, or an argument is not supported.
         """
-        name = self._names.get(id(getattr(command, "target", None)))
-        if name is None:
-            raise TypeError(
-                f"apply() needs a method with @command of an object of this peer, such as counter.add, not {command!r}"
-            )
-        call = f"{name}.{command.command.name}"
-        given, defaults = command.command.signature.bind_command(args, kwargs)
-        before = _state(self._replica)
-        result = self._write(call, defaults, **given)
-        try:
-            value = decode_result(self._replica.codec, type(command.target), result)
-        except Exception as error:
-            if _state(self._replica) != before:
-                raise NotReplicableError(
-                    f"{call} modified the state and then raised {error!r}; validate before modifying"
-                ) from error
-            raise
-        return cast(_R, value)
+        self._check()
+        if not isinstance(command, BoundCommand) or source_of(command.target) is not self._view:
+            raise TypeError(f"apply() needs a @command of one of this peer's objects, not {command!r}")
+        codec = self._leader.services.catalog.definitions[path_of(command.target).partition(".")[0]].codec
+        arguments = encode_arguments(codec, command.name, command.method.bind(args, kwargs), SIZE_MAX)
+        return cast(_R, decode_result(codec, self._leader.call((command.name, self._key, arguments))))
+
+    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> Self:
+        """Return a handle with different call options, like `Peer.options`.
+
+        Args:
+            timeout: Ignored, since no call waits.
+            idempotency_key: Repeating a successful call with the same key returns the first result.
+        """
+        other = copy.copy(self)
+        other._key = self._key if idempotency_key is None else hash_key(idempotency_key)
+        return other
+
+    def refresh(self) -> None:
+        """Do nothing, since the objects are always up to date. For code that expects a `Peer`."""
+
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager in which all reads see the same revision, like `Peer.reading`."""
+        return self._view.reading()
 
     def pass_time(self, seconds: float) -> None:
-        """Advance the replicated clock by ``seconds``, and process expirations."""
-        self._time_us += int(seconds * 1e6)
-        expiry = self._replica.next_expiry()
-        if expiry is not None and expiry * 1e6 <= self._time_us:
-            self._write("expire")
+        """Advance `Replicated.now`, and run each timer at the time at which it is due.
 
-    def _write(self, name: str, defaults: dict[str, Any] | None = None, /, **arguments: Any) -> bytes:
-        self._time_us += 1000
-        data = encode_call(self._replica.codec, name, self._time_us, arguments, defaults or {})
-        entry = LogEntry(len(self._log) + 1, 1, EntryType.STATE, new_request_id(), data)
-        self._log.append(entry)
-        _apply(self._replica, entry, 0)
-        self._outcomes.append(_outcome(self._replica, entry))
-        for number in (1, 2):
-            self._step_replica(number)
-        return self._results.pop(entry.request_id)
-
-    def _step_replica(self, number: int) -> None:
-        """Randomly restart a replica, take a snapshot, let the replica catch up, or do nothing."""
-        chance = self._random.random()
-        if chance < 0.1:
-            self._others[number - 1] = self._restart(number)
-        elif chance < 0.2:
-            self._snapshot = (self._replica.index, b"".join(self._replica.snapshot()))
-        elif chance < 0.7:
-            self._catch_up(number)
-
-    def _restart(self, number: int) -> Replica:
-        replica = self._new_replica(number)
-        if self._snapshot is not None and self._random.random() < 0.7:
-            index, data = self._snapshot
-            replica.read_snapshot([data])(index)
-        return replica
-
-    def _catch_up(self, number: int) -> None:
-        replica = self._others[number - 1]
-        for entry in self._log[replica.index :]:
-            if number == 2:
-                # As after a restart, values that were aliased become separate copies.
-                replica.read_snapshot(replica.snapshot())(replica.index)
-            _apply(replica, entry, number)
-            reason = "a clock, a random number, a global variable, or a mutation of an aliased value"
-            self._compare(entry, _outcome(replica, entry), reason)
-
-    def _compare(self, entry: LogEntry, outcome: bytes, reason: str) -> None:
-        if outcome != (expected := self._outcomes[entry.index - 1]):
-            codec = self._replica.codec
-            call = codec.unpack(entry.data[2:])[0]
-            difference = _difference(codec, "", *(_named_parts(codec, call, data) for data in (expected, outcome)))
-            raise NotReplicableError(f"after {call}, {difference}. Perhaps the command depends on {reason}")
-
-    def finish(self) -> None:
-        """Compare the final states, including that of a process with a different hash seed.
+        Args:
+            seconds: The duration.
 
         Raises:
-            NotReplicableError: The replicas diverged.
+            CommandError: A timer has failed, and no retry has succeeded so far. The time has passed nevertheless.
+            ValueError: The duration is negative or not finite.
         """
-        for number in (1, 2):
-            self._catch_up(number)
-        classes = {name: type(obj) for name, obj in self._initial.items()}
-        if any("<locals>" in cls.__qualname__ for cls in classes.values()):
-            return  # another process cannot import them
-        task = {
-            "objects": {name: _location_of(cls) for name, cls in classes.items()},
-            "initial": {name: self._replica.codec.pack(obj.dump()).hex() for name, obj in self._initial.items()},
-            "entries": [(entry.request_id.hex(), entry.data.hex()) for entry in self._log],
-        }
-        for entry, outcome in zip(self._log, _outcomes_in_subprocess(task), strict=True):
-            self._compare(
-                entry, outcome, "the order of a set, a clock, a random number, the time zone, or a global variable"
-            )
+        self._check()
+        if not 0 <= seconds < math.inf:
+            raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
+        self._leader.pass_time(seconds)
+        store = self._leader.store
+        for key in store.space(timers.FAILING).keys():  # noqa: SIM118
+            if timer := timers.read_timer(store.space(timers.TIMERS), int.from_bytes(key)):
+                raise CommandError(f"a timer for {timer.name} failed and will be retried: {timer.error}")
 
+    def deploy(self, objects: Objects) -> Self:
+        """Restart with other code and the same data, to test an upgrade or a rollback.
 
-class Replicas:
-    """Creates simulated peers: ``peer = replicas(counter)``."""
+        Objects are matched by name, so give a class with another name the old one:
+        ``peer = peer.deploy({"BoxOffice": NewOffice()})``. A `UserWarning` lists any stored objects, attributes,
+        classes and fields that the new code lacks.
 
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
-        self._peers: list[SimulatedPeer] = []
+        Args:
+            objects: New instances of the objects to replicate.
 
-    def __call__(self, objects: Replicated | Iterable[Replicated] | Mapping[str, Replicated]) -> SimulatedPeer:
-        """Return a simulated peer with one object, several, or a dict of objects by name."""
-        self._peers.append(SimulatedPeer(named(objects), self._seed + len(self._peers)))
-        return self._peers[-1]
-
-    def finish(self) -> None:
-        """Compare the final states of all peers.
+        Returns:
+            The peer to use from now on. All migrations have finished.
 
         Raises:
-            NotReplicableError: The replicas diverged.
+            CommandError: `Replicated.upgrade` or another migration has failed. This peer remains usable.
         """
-        for peer in self._peers:
-            peer.finish()
+        self._check()
+        other, old = copy.copy(self), self._leader
+        other._start(objects, old.services.limits, old.store, old.wall_us)
+        new = other._leader
+        if orphans := migration.orphans(new.services.catalog, new.store, expects_all_objects=True):
+            warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=2)
+        self._replacements.append(other)
+        return other
 
 
-def _apply(replica: Replica, entry: LogEntry, number: int) -> None:
-    with shifted_clock(number * _CLOCK_STEP):
-        for _ in replica.apply(EntryBatch.from_entries([entry])):
-            pass
-
-
-@contextlib.contextmanager
-def shifted_clock(seconds: float) -> Iterator[None]:
-    """Shift `time.time` and `time.time_ns`. ``datetime.now()`` differs anyway, as replicas run sequentially."""
-    clock, clock_ns = time.time, time.time_ns
-    time.time = lambda: clock() + seconds
-    time.time_ns = lambda: clock_ns() + int(seconds * 1e9)
-    try:
-        yield
-    finally:
-        time.time, time.time_ns = clock, clock_ns
-
-
-def _state(replica: Replica) -> bytes:
-    try:
-        return replica.codec.pack([[name, obj.dump()] for name, obj in replica.objects.items()])
-    except (TypeError, ValueError, OverflowError) as error:
-        raise NotReplicableError(f"cannot serialize the state after a command: {error}") from None
-
-
-def _outcome(replica: Replica, entry: LogEntry) -> bytes:
-    """Return the state after an entry and its result. Exceptions are omitted, because their text may differ."""
-    result = replica.result(entry.request_id) or b""
-    return _state(replica) + (result if replica.codec.unpack(result)[0] else b"")
-
-
-def _named_parts(codec: Codec, call: str, outcome: bytes) -> dict[str, Any]:
-    """Return the objects' attributes and the call's result by display name, such as ``Counter.total``."""
-    state, *result = codec.stream([outcome])
-    parts: dict[str, Any] = {}
-    for name, content in state:
-        parts |= _attributes(name, content) if type(content) is dict else {name: content}
-    return parts | {f"the result of {call}": value for _, value in result}
-
-
-def _difference(codec: Codec, path: str, one: Any, other: Any) -> str:
-    """Describe the first difference between two values. ``path`` is the expression that yields them."""
-    if path and isinstance(one, dict) and isinstance(other, dict) and [*one] != [*other]:
-        path, one, other = f"list({path})", [*one], [*other]
-    if type(one) is type(other):
-        parts, others = _parts(path, one), _parts(path, other)
-        for inner in parts | others:
-            if inner not in parts or inner not in others:
-                return f"{inner} exists on one peer, but not on another"
-            if codec.pack(parts[inner]) != codec.pack(others[inner]):
-                return _difference(codec, inner, parts[inner], others[inner])
-    return f"{path} is {shown(one)} on one peer and {shown(other)} on another"
-
-
-def _parts(path: str, value: Any) -> dict[str, Any]:
-    """Return the children of a value, keyed by the expression that yields each."""
-    if not path:  # the parts of an outcome
-        return cast(dict[str, Any], value)
-    if isinstance(value, Replicated):
-        value = value.dump()
-        return _attributes(path, value) if type(value) is dict else {}
-    if is_dataclass(value):
-        return _attributes(path, fields_of(value))
-    if isinstance(value, dict):
-        return {f"{path}[{shown(key)}]": item for key, item in value.items()}
-    if isinstance(value, (list, tuple, deque)):
-        return {f"{path}[{index}]": item for index, item in enumerate(value)}
-    return {}
-
-
-def _attributes(path: str, content: dict[str, Any]) -> dict[str, Any]:
-    return {f"{path}.{name}": value for name, value in content.items()}
-
-
-# --- another process --------------------------------------------------------------------------------------------------
-
-
-def _location_of(cls: type[Replicated]) -> tuple[str, str | None, str]:
-    return cls.__module__, getattr(sys.modules[cls.__module__], "__file__", None), cls.__qualname__
-
-
-def _outcomes_in_subprocess(task: dict[str, Any]) -> list[bytes]:
-    """Apply the entries in a process with another hash seed, and return the outcome of each."""
-    seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
-    path = os.pathsep.join(entry for entry in sys.path if entry)
-    process = subprocess.run(
-        [sys.executable, "-m", "zmqraft.testing.replicas"],
-        input=json.dumps(task),
-        capture_output=True,
-        text=True,
-        timeout=_TIMEOUT_S,
-        env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": path, "TZ": "OTHER-12:45"},
-        check=False,
-    )
-    if process.returncode != 0:
-        raise RuntimeError(f"replica subprocess failed:\n{process.stderr}")
-    return [bytes.fromhex(line) for line in process.stdout.splitlines()]
-
-
-def import_module_at(name: str, path: str | None) -> ModuleType:
-    """Import a module by name, or else from ``path``, as needed for test modules that pytest imported."""
-    if name == "__main__":
-        name = "__main__ of the test"  # this process has its own
-    with contextlib.suppress(ImportError):
-        return importlib.import_module(name)
-    spec = importlib.util.spec_from_file_location(name, path or "")
-    if spec is None or spec.loader is None:
-        raise ImportError(f"cannot import {name} from {path}")
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-def _main(task: dict[str, Any], write: Callable[[str], object]) -> None:
-    objects: dict[str, Replicated] = {}
-    for name, (module, path, qualname) in task["objects"].items():
-        cls = getattr(import_module_at(module, path), qualname)
-        objects[name] = cls.__new__(cls)
-    codec = Replica("codec", {name: copy.copy(obj) for name, obj in objects.items()}).codec
-    for name, obj in objects.items():
-        obj.load(codec.unpack(bytes.fromhex(task["initial"][name])))
-    replica = Replica("other", objects)
-    for index, (request_id, data) in enumerate(task["entries"], 1):
-        entry = LogEntry(index, 1, EntryType.STATE, bytes.fromhex(request_id), bytes.fromhex(data))
-        _apply(replica, entry, 3)
-        write(_outcome(replica, entry).hex() + "\n")
-
-
-if __name__ == "__main__":
-    _main(json.load(sys.stdin), sys.stdout.write)
+#: The type of the fixture ``replicas``.
+Replicas: TypeAlias = type[SimulatedPeer]

@@ -1,172 +1,122 @@
-"""The fixture ``replicas`` passes good objects, and finds out what is wrong with others."""
+"""The pytest fixture ``replicas``, as an application uses it."""
 
 from __future__ import annotations
 
-import random
-import time
-from collections.abc import Callable
-from datetime import UTC, datetime
-from pathlib import Path
-from typing import Any
+from datetime import datetime, timedelta
 
 import pytest
 
-from support.process import run_python
-from support.replicas import Counter, Item, Shop, TooManyError
-from zmqraft import KeyValue, Replicated, command
-from zmqraft.pytest_plugin import replicas as replicas
-from zmqraft.testing.replicas import NotReplicableError, Replicas
-
-
-def test_good_objects(replicas: Replicas) -> None:
-    shop, counter = Shop(), Counter()
-    peer = replicas({"shop": shop, "counter": counter})
-    for number in range(30):
-        peer.apply(shop.put, Item(str(number)), tag=str(number))
-        assert peer.apply(counter.add) == number + 1
-        peer.apply(shop.note)
-    with pytest.raises(TooManyError):
-        peer.apply(shop.put, Item("many", 101))
-    assert len(shop.shelf.items) == 30
-    with pytest.raises(RuntimeError, match="belongs to a running peer"):
-        counter.add()
-
-
-def test_time_passes_when_the_test_says_so(replicas: Replicas) -> None:
-    store = KeyValue()
-    peer = replicas(store)
-    peer.apply(store.put, "a", 1, ttl=5)
-    peer.pass_time(4)
-    assert "a" in store
-    peer.pass_time(2)
-    assert "a" not in store
-
-
-class Bad(Replicated):
-    """Each action breaks a rule."""
-
-    made = 0
-
-    def __init__(self) -> None:
-        self.values: list[Any] = []
-        self.names: set[str] = set()
-
-    @command
-    def do(self, action: str) -> None:
-        self.values.append(ACTIONS[action](self))
-
-    @command
-    def tell(self, action: str) -> Any:
-        return ACTIONS[action](self)
-
-
-def count(bad: Bad) -> int:
-    Bad.made += 1
-    return Bad.made
-
-
-def order(bad: Bad) -> list[str]:
-    bad.names.update(map(str, range(100)))
-    return list(bad.names)
-
-
-def share(bad: Bad) -> None:
-    if not bad.values:
-        bad.values += [[]] * 2
-    bad.values[0].append(1)
-
-
-def fail(bad: Bad) -> None:
-    bad.values.append(1)
-    raise KeyError
-
-
-ACTIONS: dict[str, Callable[[Bad], Any]] = {
-    "time": lambda bad: int(time.time()) // 1000,
-    "datetime": lambda bad: datetime.now(UTC),
-    "random": lambda bad: random.random(),
-    "global": count,
-    "order": order,
-    "fail": fail,
-    "share": share,
-    "keys": lambda bad: dict.fromkeys([*range(99), random.random()]),
-    "length": lambda bad: [1] * count(bad),
-    "item": lambda bad: Item("pen", count(bad)),
-    "zone": lambda bad: time.localtime(0).tm_hour,
-    "object": lambda bad: object(),
-}
-
-
-@pytest.mark.parametrize(
-    ("action", "message"),
-    [
-        ("time", r"^after Bad\.do, Bad\.values\[0\] is \d+ on one peer and \d+ on another\. .* a clock"),
-        ("datetime", r"Bad\.values\[0\] is datetime.* a clock"),
-        ("random", r"Bad\.values\[0\] is 0\..* a random number"),
-        ("global", r"Bad\.values\[0\] is 1 on one peer and 2 on another\. .* a global variable"),
-        ("order", r"Bad\.values\[0\]\[\d+\] is '\d+' on one peer and .* the order of a set"),
-        ("keys", r"list\(Bad\.values\[0\]\)\[99\] is 0\..* on one peer"),
-        ("length", r"Bad\.values\[0\]\[\d\] exists on one peer, but not on another"),
-        ("item", r"Bad\.values\[0\]\.count is \d+ on one peer and"),
-        ("object", "cannot serialize the state after a command: a value of type object"),
-        ("fail", r"Bad\.do modified the state and then raised KeyError\(\); validate before modifying"),
-    ],
-)
-def test_bad_commands_are_found(action: str, message: str) -> None:
-    bad, replicas = Bad(), Replicas(seed=1)
-    peer = replicas(bad)
-
-    def run() -> None:
-        peer.apply(bad.do, action)
-        replicas.finish()
-
-    with pytest.raises(NotReplicableError, match=message):
-        run()
-
-
-def test_a_value_may_not_be_in_the_state_twice() -> None:
-    """After a restart, a change of one does not change the other."""
-    bad, replicas = Bad(), Replicas(seed=1)
-    peer = replicas(bad)
-
-    def run() -> None:
-        peer.apply(bad.do, "share")
-        peer.apply(bad.do, "share")
-        replicas.finish()
-
-    with pytest.raises(NotReplicableError, match="a mutation of an aliased value"):
-        run()
-
-
-def test_results_may_not_differ_either() -> None:
-    """After a failure, a repeated call gets its result from another peer."""
-    bad, replicas = Bad(), Replicas(seed=1)
-    peer = replicas(bad)
-    with pytest.raises(TypeError, match=r"Bad\.tell, result: a value of type object"):
-        peer.apply(bad.tell, "object")
-    peer.apply(bad.tell, "zone")
-    with pytest.raises(NotReplicableError, match=r"the result of Bad\.tell is 0 on one peer and 12 .* the time zone"):
-        replicas.finish()
-
-
-def test_an_object_of_a_script(tmp_path: Path) -> None:
-    source = """
 from zmqraft import Replicated, command
+from zmqraft.errors import ClosedError, CommandError
+from zmqraft.replicated import Table
 from zmqraft.testing.replicas import Replicas
 
-class Counter(Replicated):
-    total = 0
+
+class Office(Replicated):
+    def __init__(self) -> None:
+        self.revenue = 0
+        self.seats: Table[str, str] = Table()
+        self.ticks: list[datetime] = []
 
     @command
-    def add(self) -> int:
-        self.total += 1
-        return self.total
+    def hold(self, seat: str, user: str) -> int:
+        self.seats[seat] = user
+        self.call_later(600, self.release, seat)
+        return self.revision
 
-if __name__ == "__main__":
-    counter, replicas = Counter(), Replicas(seed=1)
-    print(replicas(counter).apply(counter.add))
-    replicas.finish()
-"""
-    (tmp_path / "script.py").write_text(source, encoding="utf-8")
-    result = run_python("import runpy; runpy.run_path('script.py', run_name='__main__')", tmp_path)
-    assert (result.stdout, result.stderr) == ("1\n", "")
+    @command
+    def pay(self, seat: str) -> str:
+        self.revenue += 10
+        return self.seats[seat]
+
+    @command
+    def release(self, seat: str) -> None:
+        del self.seats[seat]
+
+    @command
+    def tick(self) -> None:
+        self.ticks.append(self.now)
+        self.call_later(timedelta(days=100), self.tick)
+
+
+class NewOffice(Office):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        self.revenue = 100 // self.revenue
+
+
+def test_commands_are_transactions(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    peer.apply(office.hold, "A1", user="ada")
+    assert peer.apply(office.pay, "A1") == "ada"
+    with pytest.raises(KeyError, match="B2"):
+        peer.apply(office.pay, "B2")
+    assert office.revenue == 10
+    with pytest.raises(RuntimeError, match="read-only"):
+        office.revenue = 0
+
+
+def test_rejects_command_of_another_object(replicas: Replicas) -> None:
+    with pytest.raises(TypeError, match="one of this peer's objects"):
+        replicas(Office()).apply(Office().tick)
+
+
+def test_idempotency_key_returns_first_result(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    once = peer.options(idempotency_key="order 1").options(timeout=3)
+    assert once.apply(office.hold, "A1", "ada") == once.apply(office.hold, "A1", "ada") == office.revision
+    assert peer.apply(office.hold, "A1", "ada") < peer.apply(office.hold, "A1", "ada")
+
+
+def test_timer_fires_exactly_when_due(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    peer.apply(office.hold, "A1", "ada")
+    peer.pass_time(599.9)
+    assert "A1" in office.seats
+    peer.pass_time(0.1)
+    assert "A1" not in office.seats
+
+
+def test_repeating_timer_sees_its_own_time(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    start = office.now
+    peer.apply(office.tick)
+    peer.pass_time(365 * 86_400)
+    assert office.ticks == [start + timedelta(days=days) for days in (0, 100, 200, 300)]
+    assert office.now - start == timedelta(days=365)
+    peer.apply(office.tick)  # its session has expired
+
+
+def test_failing_timer_fails_the_test(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    peer.apply(office.hold, "A1", "ada")
+    peer.apply(office.release, "A1")
+    with pytest.raises(CommandError, match=r"timer for Office\.release failed .* KeyError: 'A1' at .*test_plugin\.py"):
+        peer.pass_time(601)
+
+
+def test_deploy_upgrades_data_and_keeps_timers(replicas: Replicas) -> None:
+    old_peer = replicas(old := Office())
+    old_peer.apply(old.hold, "A1", "ada")
+    old_peer.apply(old.pay, "A1")
+    old_peer.apply(old.pay, "A1")
+    old_peer.pass_time(300)
+    peer = old_peer.deploy({"Office": (new := NewOffice())})
+    assert (new.version, new.revenue, new.seats) == (2, 5, {"A1": "ada"})
+    peer.pass_time(301)
+    assert not new.seats
+    with pytest.raises(ClosedError, match="deploy"):
+        old_peer.apply(old.tick)
+
+
+def test_failed_deploy_keeps_old_peer(replicas: Replicas) -> None:
+    peer = replicas(office := Office())
+    with pytest.raises(CommandError, match=r"Office\.upgrade failed.* ZeroDivisionError"):
+        peer.deploy({"Office": NewOffice()})
+    peer.apply(office.tick)
+
+
+def test_deploy_warns_about_orphans(replicas: Replicas) -> None:
+    with pytest.warns(UserWarning, match="object Office"):
+        replicas(Office()).deploy(NewOffice())
