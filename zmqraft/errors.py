@@ -234,6 +234,14 @@ class ReplicaFailedError(RequestError):
     """A replica does not match the log, and there is no other member from which to copy the state."""
 
 
+class HistoryLostError(RequestError):
+    """A watch cannot continue without skipping changes.
+
+    The watcher has fallen behind the retained history, the table was dropped, or the cluster was recovered or restored
+    to an earlier state. Discard what the watch has delivered, and start a new one without a revision.
+    """
+
+
 class LeaseLostError(ZmqRaftError):
     """A lock's lease expired before it could be renewed, so another process may hold the lock."""
 

@@ -19,6 +19,7 @@ from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
+    PAGE_SIZE,
     POSTPONED,
     RETURNED,
     SKIPPED,
@@ -29,17 +30,20 @@ from zmqraft.replicated.node.messages import (
     Queries,
     ReadEntries,
     ReadState,
+    ReadTable,
     Response,
     Status,
+    Watch,
     refusal,
 )
 from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.records import TABLE, Store
 from zmqraft.replicated.store.view import View
 from zmqraft.server.engine.exclusive import ExclusiveHandle
 
-#: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
+#: Seconds for which a request for entries or changes waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
 
 #: The limits for pending requests and their bytes, for reads and writes each. Further requests are dropped and retried.
@@ -114,6 +118,7 @@ class Leader:
         self._transfers: dict[int, tuple[State, float]] = {}
         self._read_jobs: deque[tuple[Request, Steps[Response]]] = deque()
         self._reader: Worker | None = None
+        self._watches = Watches(self._engine.log, state, services.now, peer.call_soon, self._respond, start_worker)
         self._start_executor()
 
     @property
@@ -125,6 +130,7 @@ class Leader:
         """Stop, and return the requests without a response."""
         self._is_closed = True
         self._stop_executor()
+        self._watches.close()
         if self._reader is not None:
             self._reader.stop()
         requests = [*self._writes.requests.values(), *self._reads.requests.values()]
@@ -147,6 +153,14 @@ class Leader:
             self._read(request, partial(self._query, request, operation))
         elif isinstance(operation, ReadState):
             self._read(request, partial(self._send_state, request, operation))
+        elif isinstance(operation, ReadTable):
+            self._read(request, lambda: self._in_background(request, _read_table(self._state, operation)))
+        elif isinstance(operation, Watch):
+            watch = partial(self._watches.add, request, operation, self._services.now() + POLL_TIMEOUT)
+            if self._watches.is_ahead(operation):
+                self._read(request, watch)
+            else:
+                watch()
         elif isinstance(operation, ReadEntries) and operation.log_index > self._state.position.log_index:
             # Either this leader is deposed, or the cluster was recovered and has lost those entries.
             self._read(request, partial(self._poll, request))
@@ -165,6 +179,7 @@ class Leader:
         if state.position.term != self.term or state is self._state:
             return  # Entries of another term may have replaced those of this leader.
         self._state, applied = state, state.position.log_index
+        self._watches.on_applied(state)
         while self._appended and self._appended[0][0] <= applied:
             index, executor, proposal = self._appended.popleft()
             del self.speculative[self.term, index]
@@ -189,11 +204,11 @@ class Leader:
             self._transfers = {key: each for key, each in self._transfers.items() if now < each[1] + _TRANSFER_TTL}
         return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
 
-    def _respond(self, request: Request, response: Response) -> None:
+    def _respond(self, request: Request, response: Response | bytes) -> None:
         if not (self._writes.remove(request) or self._reads.remove(request)):
             return
         if request.route is None or self._engine.unread.has_capacity(request.route[0]):
-            request.reply(response.encode())
+            request.reply(response if isinstance(response, bytes) else response.encode())
         else:
             self._engine.dropped["too many unread replies"] += 1
 
@@ -354,6 +369,21 @@ class Leader:
                 return
             value = ()
         self._respond(request, Response(Status.OK, value, position))
+
+
+def _read_table(state: State, operation: ReadTable) -> Steps[Response]:
+    yield from ()
+    (path, _, name), store = operation.space.rpartition("."), state.store
+    if store.space(path).get(name.encode()) != TABLE:
+        return Response(Status.OK, None, state.position)
+    items: list[tuple[bytes, bytes]] = []
+    size = 0
+    for key, record in store.space(operation.space).items(operation.start, operation.stop):
+        if size >= PAGE_SIZE:
+            return Response(Status.OK, (store.revision, items, key), state.position)
+        items.append((key, record))
+        size += len(key) + len(record)
+    return Response(Status.OK, (store.revision, items, None), state.position)
 
 
 def _read_parts(state: State, cursor: tuple[str, bytes] | None) -> Steps[Response]:

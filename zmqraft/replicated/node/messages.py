@@ -21,6 +21,8 @@ from zmqraft.replicated.store.codec import Codec
 CALLS_MAX: Final = 256
 #: A batch of calls or results takes no more once it has this many bytes.
 BATCH_SIZE: Final = 1024 * 1024
+#: A page of a table or of its changes takes no more once it has this many bytes.
+PAGE_SIZE: Final = 256 * 1024
 #: The size limit of a query's arguments, in bytes. It bounds the CPU time that a reader can spend on decoding.
 QUERY_SIZE_MAX: Final = 256 * 1024
 #: The size of an idempotency key on the wire, where it is a hash.
@@ -33,6 +35,8 @@ _HEADER_SIZE_MAX: Final = 128 * 1024
 
 #: A call: the full name of the method, the idempotency key or None, and the encoded arguments.
 Invocation: TypeAlias = tuple[str, bytes | None, bytes]
+#: A change of a table: the revision, the encoded key, and the record, or None if it was deleted.
+RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
 
 
 class Position(NamedTuple):
@@ -97,7 +101,35 @@ class ReadEntries(NamedTuple):
     entry_id: bytes
 
 
-Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries
+class ReadTable(NamedTuple):
+    """Read the first page of the records with ``start <= key < stop``, linearizably.
+
+    The value is ``(revision, [(key, record), ...], rest)``, where ``rest`` is the start of the next page or None. The
+    value is None if no such `Table` is stored.
+    """
+
+    space: str
+    start: bytes
+    stop: bytes | None
+
+
+class Watch(NamedTuple):
+    """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
+
+    The value is ``(revision, changes)``: the revision to continue from, and each `RecordChange` up to it, ordered by
+    revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
+    """
+
+    #: The space of a `Table`, such as ``BoxOffice.seats``.
+    space: str
+    start: bytes
+    stop: bytes | None
+    revision: int
+    #: The position of the response that had ``revision``. It saves a search, and reveals a history that was replaced.
+    position: Position | None = None
+
+
+Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch
 
 
 def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
@@ -136,6 +168,14 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                 return ReadState(index, cursor)
             case ("ReadEntries", int(index), bytes(entry_id)) if index >= 0:
                 return ReadEntries(index, entry_id)
+            case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
+                return ReadTable(space, start, stop)
+            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen) if revision >= 0:
+                match seen:
+                    case None:
+                        return Watch(space, start, stop, revision)
+                    case (bytes(origin), int(term), int(index)) if index >= 0:
+                        return Watch(space, start, stop, revision, Position(origin, term, index))
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
@@ -215,6 +255,7 @@ _REFUSALS: Final = (
     errors.AccessDeniedError,
     errors.CommandError,
     errors.DiskFullError,
+    errors.HistoryLostError,
     errors.IdempotencyKeyError,
     errors.ReplicaFailedError,
 )

@@ -72,6 +72,19 @@ def read_header(data: bytes) -> Header | None:
     return Header(*unpacker.unpack())
 
 
+def is_later_fragment(data: bytes) -> bool:
+    """Return whether a payload continues the previous one."""
+    return data.startswith(FRAGMENT_MAGIC) and not data[len(FRAGMENT_MAGIC)] & _FIRST
+
+
+def assemble(fragments: tuple[bytes, ...], data: bytes) -> tuple[tuple[bytes, ...], bytes | None]:
+    """Add a payload to the pending fragments. Return those that are still pending, and the entry if it is complete."""
+    if not data.startswith(FRAGMENT_MAGIC):
+        return (), data
+    fragments = (*(fragments if is_later_fragment(data) else ()), data[_FRAGMENT_HEADER_SIZE:])
+    return ((), b"".join(fragments)) if data[len(FRAGMENT_MAGIC)] & _LAST else (fragments, None)
+
+
 def decode(data: bytes) -> tuple[Header, list[Committed]]:
     """Decode an entry that starts with `MAGIC`. Raises ValueError or TypeError if it is malformed."""
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data))
@@ -87,15 +100,12 @@ def apply(store: Store, term: int, data: bytes) -> Store:
         ReplicaFailedError: The entry was computed from another state, or has another result than on the leader.
     """
     try:
-        if data.startswith(FRAGMENT_MAGIC):
-            flags = data[len(FRAGMENT_MAGIC)]
-            fragments = (*(() if flags & _FIRST else store.fragments), data[_FRAGMENT_HEADER_SIZE:])
-            if not flags & _LAST:
-                return store._replace(fragments=fragments)
-            data = b"".join(fragments)
-        if not data.startswith(MAGIC):
+        fragments, entry = assemble(store.fragments, data)
+        if entry is None:
+            return store._replace(fragments=fragments)
+        if not entry.startswith(MAGIC):
             raise ReplicaFailedError("the entry is not a transaction")
-        header, transactions = decode(data)
+        header, transactions = decode(entry)
         if (header.term, header.previous_id) != (term, store.entry_id):
             raise ReplicaFailedError("the entry was computed from another state than that of this replica")
         spaces = store.spaces.copy()

@@ -232,6 +232,25 @@ class Store(NamedTuple):
                 yield msgpack.packb((name, keys, records))
 
 
+def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
+    """Return the revision of the last write to a space, from the header of a snapshot file.
+
+    If the space does not exist, return the revision of the snapshot, since it may just have been dropped.
+    """
+    data = next(chunks, b"")[len(SNAPSHOT_MAGIC) :]
+    while data:
+        unpacker = msgpack.Unpacker(max_buffer_size=0)
+        unpacker.feed(data)
+        try:
+            unpacker.read_array_header()
+            spaces, _origin, _entry_id, revision = (unpacker.unpack() for _ in range(4))
+        except msgpack.OutOfData:
+            data += next(chunks)
+        else:
+            return int(spaces[name][-1] if name in spaces else revision)
+    return 0
+
+
 class SnapshotLoader:
     """Builds a store from the output of `Store.parts`, and verifies its checksums."""
 

@@ -1,0 +1,291 @@
+"""Serves `Watch` requests from the Raft log, on a worker of its own.
+
+The peer's thread only reads the log, one bounded piece at a time. The worker decodes each piece once for all watchers
+that need it. Watchers of a table that has not changed need no log at all, because a space knows its last revision.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter, itemgetter
+from typing import Final, TypeVar
+
+from zmqraft.api import LogBase
+from zmqraft.errors import HistoryLostError
+from zmqraft.protocol import EntryBatch, EntryType
+from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.messages import PAGE_SIZE, Position, RecordChange, Response, Status, Watch, refusal
+from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.records import changed_at_in_snapshot
+
+_T = TypeVar("_T")
+
+_COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.history_size and history_ttl)"
+_REPLACED: Final = "the cluster has another history, as after a recovery or a restore from a backup"
+
+
+@dataclass(eq=False, slots=True)
+class _Watcher:
+    request: Request
+    watch: Watch
+    deadline: float
+    #: There are no changes for this watcher up to this revision, ...
+    revision: int
+    #: ... nor up to this position, which is None until the entry of the revision is found.
+    position: Position | None
+
+    @property
+    def index(self) -> int:
+        return 0 if self.position is None else self.position.log_index
+
+    def advance(self, position: Position, revision: int) -> None:
+        if position.log_index >= self.index:
+            self.position, self.revision = position, max(revision, self.revision)
+
+
+@dataclass(slots=True)
+class _Piece:
+    """The writes of consecutive, whole entries."""
+
+    end: Position = field(default_factory=Position)
+    revision: int = 0
+    #: By space: the last write of each transaction to each key.
+    changes: defaultdict[str, dict[tuple[bytes, int], bytes | None]] = field(default_factory=lambda: defaultdict(dict))
+    #: By space: the revision at which it was last dropped.
+    drops: dict[str, int] = field(default_factory=dict)
+    _sorted: dict[str, list[tuple[bytes, int]]] = field(default_factory=dict)
+
+    def add(self, data: bytes, spaces: set[str]) -> None:
+        header, transactions = entries.decode(data)
+        self.revision = header.revision
+        for revision, _, _, writes in transactions:
+            for name, key, record in writes:
+                if name not in spaces:
+                    continue
+                if key is not None:
+                    self.changes[name][key, revision] = record  # type: ignore[assignment]
+                elif not record:
+                    self.drops[name] = revision
+
+    def select(self, watch: Watch, after: int) -> list[RecordChange]:
+        """Return the changes in a range, ordered by revision and then by key."""
+        changes = self.changes[watch.space]
+        keys = self._sorted.get(watch.space) or self._sorted.setdefault(watch.space, sorted(changes))
+        high = len(keys) if watch.stop is None else bisect_left(keys, (watch.stop,))
+        found = keys[bisect_left(keys, (watch.start,)) : high]
+        selected = [(revision, key, changes[key, revision]) for key, revision in found if revision > after]
+        return sorted(selected, key=itemgetter(0))
+
+
+class Watches:
+    """The pending watches of one leader. The public methods run in the peer's thread, and the others on the worker.
+
+    Args:
+        log: The log, which only the peer's thread may use.
+        state: The applied state.
+        now: Returns the monotonic time in seconds.
+        call_soon: Runs a function in the peer's thread.
+        respond: Sends an encoded response, in the peer's thread.
+        start_worker: Starts the worker, at the first watch.
+    """
+
+    def __init__(
+        self,
+        log: LogBase,
+        state: State,
+        now: Callable[[], float],
+        call_soon: Callable[[Callable[[], None]], object],
+        respond: Callable[[Request, bytes], None],
+        start_worker: Callable[[str, Steps[None]], Worker],
+    ) -> None:
+        self._log = log
+        self._now = now
+        self._call_soon = call_soon
+        self._respond = respond
+        self._start_worker = start_worker
+        self._worker: Worker | None = None
+        # The latest state, and the one before the latest change of a watched space.
+        self._state = self._state_before = state
+        self._has_changes = False
+        self._inbox: deque[_Watcher] = deque()
+        self._watchers: dict[_Watcher, None] = {}
+        self._spaces: set[str] = set()
+
+    def close(self) -> None:
+        """Stop the worker."""
+        if self._worker is not None:
+            self._worker.stop()
+            self._worker = None
+
+    def is_ahead(self, watch: Watch) -> bool:
+        """Return whether a watcher has seen something that the applied state lacks."""
+        position, store = self._state
+        if watch.revision > store.revision:
+            return True
+        seen = watch.position
+        return seen is not None and (seen.origin != position.origin or seen.log_index > position.log_index)
+
+    def add(self, request: Request, watch: Watch, deadline: float) -> None:
+        """Serve a watch by ``deadline``. If it `is_ahead`, confirm the leadership first, because it is then refused."""
+        seen, first = watch.position, self._log.snapshot.index
+        if self.is_ahead(watch):
+            self._respond(request, _lost(watch, _REPLACED))
+        # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
+        elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:
+            self._respond(request, _lost(watch, _COMPACTED if seen.log_index < first else _REPLACED))
+        else:
+            self._inbox.append(_Watcher(request, watch, deadline, watch.revision, seen))
+            self._worker = self._worker or self._start_worker("watches", self._steps())
+            self._worker.wake()
+
+    def on_applied(self, state: State) -> None:
+        """Wake the worker if a watched space has changed."""
+        before, self._state = self._state, state
+        watched, old, new = self._spaces, before.store.spaces, state.store.spaces
+        if watched and self._worker and any(name in watched and new[name] is not old.get(name) for name in new):
+            self._state_before, self._has_changes = before, True
+            self._worker.wake()
+
+    # --- the worker ---------------------------------------------------------------------------------------------------
+
+    def _steps(self) -> Steps[None]:
+        while True:
+            while self._inbox:
+                self._watchers[self._inbox.popleft()] = None
+            # In this order, `on_applied` either reports a change, or the state includes it.
+            self._spaces, self._has_changes = {each.watch.space for each in self._watchers}, False
+            before = self._state_before
+            state = self._state
+            yield from self._serve(before, state)
+            now = self._now()
+            for watcher in [each for each in self._watchers if each.deadline <= now and each.position is not None]:
+                self._send(watcher, [])
+            is_behind = any(each.index < state.position.log_index for each in self._watchers)
+            if not (self._inbox or self._has_changes or is_behind):
+                yield min((each.deadline for each in self._watchers), default=math.inf)
+
+    def _serve(self, before: State, state: State) -> Steps[None]:
+        """Advance each watcher by up to one piece, so that those that are far behind do not starve the others."""
+        located: dict[int, Position | None] = {}
+        for watcher in self._watchers:
+            for position, store in (before, state):
+                space = store.spaces.get(watcher.watch.space)
+                if space is not None and space.revision <= watcher.revision <= store.revision:
+                    watcher.advance(position, store.revision)
+            if watcher.position is None:
+                if watcher.revision not in located:
+                    located[watcher.revision] = yield from self._locate(watcher.revision, state.position)
+                watcher.position = located[watcher.revision]
+        behind = [each for each in self._watchers if each.index < state.position.log_index]
+        piece: _Piece | None = None
+        for watcher in sorted(behind, key=attrgetter("index")):
+            if piece is None or watcher.index >= piece.end.log_index:
+                piece = yield from self._read_piece(watcher.index, state.position)
+            if piece is None:
+                yield from self._skip_snapshot(watcher, state.position.origin)
+            elif (dropped_at := piece.drops.get(watcher.watch.space, 0)) > watcher.revision:
+                self._finish(watcher, _lost(watcher.watch, f"the table was dropped at revision {dropped_at}"))
+            else:
+                changes = piece.select(watcher.watch, watcher.revision)
+                watcher.advance(piece.end, piece.revision)
+                if changes:
+                    self._send(watcher, changes)
+
+    def _send(self, watcher: _Watcher, changes: list[RecordChange]) -> None:
+        assert watcher.position is not None
+        self._finish(watcher, Response(Status.OK, (watcher.revision, changes), watcher.position).encode())
+
+    def _finish(self, watcher: _Watcher, frame: bytes) -> None:
+        del self._watchers[watcher]
+        self._call_soon(partial(self._respond, watcher.request, frame))
+
+    def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
+        results: list[_T] = []
+
+        def run() -> None:
+            if self._worker is not None:
+                results.append(function())
+                self._worker.wake()
+
+        self._call_soon(run)
+        while not results:
+            yield math.inf
+        return results[0]
+
+    def _read(self, first: int, last: int) -> Steps[EntryBatch | None]:
+        """Return some entries from ``first`` on, or None if that one is compacted."""
+        log = self._log
+        return self._in_peer_thread(lambda: log.read(first, last, PAGE_SIZE) if first > log.snapshot.index else None)
+
+    def _locate(self, revision: int, head: Position) -> Steps[Position | None]:
+        """Return the last entry whose header has no later revision, or None if the log has none."""
+        low, high, found = 0, head.log_index, None
+        while low < high:
+            middle = (low + high + 1) // 2
+            # Fragments and Raft's own entries have no header, so the next entry that has one decides.
+            for index in range(middle, high + 1):
+                if (batch := (yield from self._read(index, index))) is None:
+                    low = index
+                    break
+                if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
+                    if header.revision <= revision:
+                        low, found = index, Position(head.origin, batch.term(0), index)
+                    else:
+                        high = middle - 1
+                    break
+            else:
+                high = middle - 1
+        return found
+
+    def _read_piece(self, after: int, head: Position) -> Steps[_Piece | None]:
+        """Decode about `PAGE_SIZE` bytes of the entries after an index. Return None if some are compacted."""
+        index = after + 1
+        while (batch := (yield from self._read(index, head.log_index))) is not None and _continues(batch):
+            index -= 1
+        piece, size = _Piece(), 0
+        fragments: tuple[bytes, ...] = ()
+        while batch is not None:
+            for offset in range(len(batch)):
+                data = None
+                if batch.type(offset) == EntryType.STATE:
+                    fragments, data = entries.assemble(fragments, batch.payload(offset))
+                if data is not None:
+                    piece.add(data, self._spaces)
+                    size += len(data)
+                if index == head.log_index or (size >= PAGE_SIZE and data is not None and index > after):
+                    piece.end = Position(head.origin, batch.term(offset), index)
+                    return piece
+                index += 1
+            batch = yield from self._read(index, head.log_index)
+        return None
+
+    def _skip_snapshot(self, watcher: _Watcher, origin: bytes) -> Steps[None]:
+        """Move a watcher to the start of the log if the compacted entries had nothing for it. Otherwise, refuse it."""
+
+        def read() -> tuple[Position, int]:
+            snapshot = self._log.snapshot
+            changed_at = changed_at_in_snapshot(snapshot.chunks(PAGE_SIZE), watcher.watch.space)
+            return Position(origin, snapshot.term, snapshot.index), changed_at
+
+        position, changed_at = yield from self._in_peer_thread(read)
+        # A watcher can be at the start of the log and still lack the first fragments of the next entry.
+        if position.log_index > watcher.index and changed_at <= watcher.revision:
+            watcher.position = position
+        else:
+            self._finish(watcher, _lost(watcher.watch, _COMPACTED))
+
+
+def _continues(batch: EntryBatch) -> bool:
+    return batch.type(0) == EntryType.STATE and entries.is_later_fragment(batch.payload(0))
+
+
+def _lost(watch: Watch, reason: str) -> bytes:
+    message = f"cannot watch {watch.space} after revision {watch.revision}: {reason}; watch again without a revision"
+    return Response(Status.REFUSED, refusal(HistoryLostError(message))).encode()
