@@ -1,8 +1,575 @@
-"""Runs applications with replicated objects on simulated peers. Being ported to transactions."""
+"""Runs the application in `app_v1` and `app_v2` on members, standby workers, observers and clients.
+
+Everything above the sockets and threads is the real code. `ObjectHistory` checks what the callers see.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import copy
+import functools
+import itertools
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Any, Final
+from unittest import mock
 
-Applications = Any
-random_update: Any = None
+from zmqraft import constants
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.errors import (
+    CommandError,
+    ConfigurationError,
+    DiskFullError,
+    OutcomeUnknownError,
+    ReplicaFailedError,
+    RequestTimeoutError,
+    StorageError,
+)
+from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.replicated.calls import CallerBase
+from zmqraft.replicated.client import ClientBase
+from zmqraft.replicated.node import manifests
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.node import Node, NodeConfig, SessionDriver
+from zmqraft.replicated.node.replica import Replica
+from zmqraft.replicated.node.requests import Call, CallSession
+from zmqraft.replicated.peer import PeerBase, catalog_of
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import EMPTY, Store
+from zmqraft.server.runtime import offline
+from zmqraft.testing.simulator import app_v1, app_v2
+from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
+from zmqraft.testing.simulator.environment import Violation
+from zmqraft.testing.simulator.fault_plan import Fault
+from zmqraft.testing.simulator.object_history import ObjectHistory
+from zmqraft.testing.simulator.peer import SimulatedPeer
+from zmqraft.testing.simulator.runner import Process, SimulatedSignal
+
+#: The application's classes, by code version.
+_CODE: Final[dict[int, type[app_v1.Bank]]] = {cls.CODE: cls for cls in (app_v1.Bank, app_v2.Bank, app_v2.UpgradedBank)}
+_LATEST: Final = max(_CODE)
+#: The time limit for each step of the recovery once the cluster is healthy, in seconds.
+_RECOVERY_SECONDS: Final = 30.0
+#: The errors which promise that a call has changed nothing, unless they are an `OutcomeUnknownError`.
+_REFUSALS: Final = (CommandError, DiskFullError, ReplicaFailedError, RequestTimeoutError)
+
+
+@functools.cache
+def _shared_catalog(code: int) -> Catalog:
+    return catalog_of({"Bank": _CODE[code]()}, [app_v1.Account if code == 1 else app_v2.Account])
+
+
+def _new_catalog(code: int) -> Catalog:
+    """Return a catalog with new instances. The rest is shared, because it takes milliseconds to build."""
+    catalog = copy.copy(_shared_catalog(code))
+    catalog.instances = {path: type(instance)() for path, instance in catalog.instances.items()}
+    return catalog
+
+
+# --- the API, without threads or an event loop ------------------------------------------------------------------------
+
+
+class _Caller(CallerBase):
+    process: Process
+
+    async def _send(self, call: Call) -> Any:
+        future: Future[Any] = Future()
+        call.sink, signal = future, self._new_signal()
+        future.add_done_callback(lambda _: signal.set())
+        self._channel.driver.call(partial(self._channel.session.submit, call))
+        await signal.wait()
+        return future.result()
+
+    def _new_signal(self) -> SimulatedSignal:
+        return SimulatedSignal(self.process)
+
+
+class _Peer(PeerBase, _Caller):
+    """Like the blocking `Peer` and `Observer`."""
+
+    def __init__(self, process: Process, node: Node) -> None:
+        self.process = process
+        self._attach(node, False, None)
+        node.claim_start()
+        self._channel.open(process.start_driver(self._channel.session))
+
+
+class _StepwisePeer(_Peer):
+    """Like the asyncio versions."""
+
+    _is_stepwise = True
+
+
+class _Client(ClientBase, _Caller):
+    def __init__(self, process: Process, peers: Mapping[str, str]) -> None:
+        self.process = process
+        super().__init__(peers, secret=SECRET)
+        self._object = "Bank"
+
+    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
+        return self.process.start_driver(session)
+
+    def _codec_of(self, owner: type[Any]) -> Any:
+        return _shared_catalog(owner.CODE).definitions["Bank"].codec
+
+
+class _RaftPeer:
+    """The `RaftPeer` of a node. The simulator stops whole processes, so it never fails or closes by itself."""
+
+    error = None
+
+    def __init__(self, peer: SimulatedPeer, start: Callable[[], None]) -> None:
+        self._peer = peer
+        self._start = start
+
+    @property
+    def is_admitted(self) -> bool:
+        return self._peer.running.raft.is_admitted
+
+    def on(self, event: str, callback: Callable[..., object]) -> None:
+        pass
+
+    def start(self) -> None:
+        self._start()
+
+    def close(self) -> None:
+        pass
+
+    def compact(self, *, force: bool) -> Future[int]:
+        self._peer.wake()
+        return self._peer.compactor.request(force=force, install=False)
+
+
+@dataclass(eq=False)
+class _Application:
+    """A process that runs the application."""
+
+    process: Process
+    code: int
+    #: A `_Peer` or a `_Client`, and the instance or the class whose commands it calls.
+    caller: Any
+    bank: Any
+    node: Node | None
+    #: The number of events that local reads must include, or None while they may show a discarded history.
+    seen: int | None = 0
+    #: The number of calls in flight.
+    pending: int = 0
+
+
+@dataclass(frozen=True)
+class _Call:
+    number: int
+    name: str
+    arguments: tuple[Any, ...] = ()
+    has_key: bool = False
+
+
+class Applications:
+    """Starts and checks the processes. ``faults`` is the fault plan, which determines what the clocks guarantee."""
+
+    def __init__(self, cluster: SimulatedCluster, faults: list[Fault]) -> None:
+        self._cluster = cluster
+        self._random = random = Random(f"{cluster.seed} applications")
+        self.history = ObjectHistory(_shared_catalog(_LATEST))
+        #: Starts a stopped peer.
+        self.start_peer: Callable[[str], None] = cluster.start
+        #: How often each notable thing has happened.
+        self.counts: Counter[str] = Counter()
+        self._faults = Counter(fault.kind for fault in faults)
+        self._limits = ObjectLimits(
+            command_timeout=0.15,
+            session_ttl=random.choice((0.3, 3600.0)),
+            session_count=random.choice((3, 10_000, 10_000)),
+            history_size=random.choice((2000, 2**25)),
+        )
+        self._think_seconds = random.choice((0.04, 0.07, 0.15))
+        first = random.choice(((1,), (1,), (1, 2), (1, 2), (2,)))
+        #: The code version with which each peer starts next, and the peers that have ever run the latest one.
+        self._codes = {peer_id: random.choice(first) for peer_id in cluster.ids}
+        self._upgraded: set[str] = set()
+        self._all: list[_Application] = []
+        self._members: dict[str, _Application] = {}
+        self._taking_over: tuple[_Application, Member] | None = None
+        self._numbers = itertools.count(1)
+        self._keyed_calls: list[_Call] = []
+        # The code versions to which leaders have handed over since the last deploy.
+        self._handovers: list[int] = []
+        self._is_calling = True
+        self._is_recovered = False
+        cluster.make_machine = self._make_member
+        cluster.apply_handler = self._on_apply
+
+    # --- processes ----------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the processes that are not members, and the workload."""
+        random = self._random
+        for kind in ("client", *random.sample(("client", "observer", "observer", "standby", "standby"), 2)):
+            self._start_remote(kind)
+        self._cluster.call_at(0.0, self._next_operation)
+        self._cluster.clients["raw"] = lambda peer_id, frames: None
+
+    @property
+    def _alive(self) -> list[_Application]:
+        return [app for app in self._all if app.process.is_alive]
+
+    def _new_process(self, kind: str, host: SimulatedPeer) -> Process:
+        name = f"{kind} {len(self._all)} on {host.id}"
+        self._cluster.trace.note(self._cluster.now, f"{name} starts")
+        return Process(self._cluster, host, name, Random(self._random.random()))
+
+    def _start_remote(self, kind: str) -> None:
+        cluster = self._cluster
+        host = cluster.peers[self._random.choice(cluster.ids)]
+        process, code = self._new_process(kind, host), self._code_of(host.id)
+        if kind == "client":
+            client = _Client(process, {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids})
+            self._all.append(_Application(process, code, client, _CODE[code], None))
+        else:
+            node = self._add_node(process, code, is_observer=kind == "observer").node
+            assert node is not None
+            process.call_later(0.0, node.start)
+
+    def _code_of(self, peer_id: str) -> int:
+        return self._codes.setdefault(peer_id, self._codes["1"])
+
+    def _add_node(self, process: Process, code: int, *, is_observer: bool = False) -> _Application:
+        host, cluster = process.host, self._cluster
+
+        def open_peer(member: Member, stopped: Callable[[], bool]) -> _RaftPeer:
+            if process.incarnation is not None:
+                return _RaftPeer(host, lambda: None)
+            if host.engine is not None or host.is_down_permanently or app.node is None or not app.node._driver:
+                raise ConfigurationError("the data directory is in use") from BlockingIOError()
+            return _RaftPeer(host, partial(self._take_over, app, member))
+
+        if is_observer:
+            config = NodeConfig("observer", {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids}, SECRET)
+        else:
+            config = NodeConfig(host.id, dict(host.settings.peer_urls), SECRET, open_peer, limits=self._limits)
+        node = Node(config, _new_catalog(code), process)
+        caller = self._random.choice((_Peer, _StepwisePeer))(process, node)
+        self._all.append(app := _Application(process, code, caller, node.catalog.instances["Bank"], node))
+        return app
+
+    def _take_over(self, app: _Application, member: Member) -> None:
+        host, self._taking_over = app.process.host, (app, member)
+        try:
+            self.start_peer(host.id)
+        except Exception as error:
+            # The node would catch the exception.
+            self._cluster.call_at(self._cluster.now, partial(_raise, error))
+        self._taking_over = None
+        if host.engine is None:
+            raise StorageError("the peer has failed to start")
+        self.counts["takeovers"] += 1
+
+    def _make_member(self, peer: SimulatedPeer) -> Member:
+        """Return the state machine of a starting peer: that of a standby worker, or of a new process."""
+        if self._taking_over is not None:
+            app, member = self._taking_over
+            app.process.incarnation = peer.incarnation
+        else:
+            process = self._new_process("member", peer)
+            process.incarnation = peer.incarnation
+            app = self._add_node(process, self._code_of(peer.id))
+            assert app.node is not None
+            app.node.open_peer(lambda: False)
+            assert app.node._opened is not None
+            member = app.node._opened[0]
+            process.call_later(0.0, app.node.start)
+        self._members[peer.id] = app
+        self._handovers.clear()
+        if app.code == _LATEST:
+            self._upgraded.add(peer.id)
+        app.process.call_later(0.0, partial(self._watch_handovers, app))
+        return member
+
+    def close(self) -> None:
+        """End all processes. The cluster must not run afterwards."""
+        for app in self._all:
+            app.process.close()
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    def set_code(self, peer_id: str, code: int) -> None:
+        """Choose the code version for the next start of a peer."""
+        self._codes[peer_id] = code
+
+    def restart_remote(self, random: Random) -> None:
+        """Kill a client, an observer or a standby worker, and start another one."""
+        if remote := [app for app in self._alive if app.process.incarnation is None]:
+            random.choice(remote).process.has_exited = True
+        self._start_remote(random.choice(("client", "observer", "standby")))
+
+    def pause_remote(self, random: Random, seconds: float) -> None:
+        """Suspend a client, an observer or a standby worker."""
+        if remote := [app for app in self._alive if app.process.incarnation is None]:
+            random.choice(remote).process.paused_until = self._cluster.now + seconds
+
+    def send_raw_update(self, peer_id: str, random: Random) -> None:
+        """Send a peer an update like a zmq-raft client, which must not reach the log."""
+        request_id = int(self._cluster.peers[peer_id].wall_seconds()).to_bytes(4) + random.randbytes(8)
+        frames = Protocols.REQUEST_UPDATE.encode_request(constants.REQUEST_UPDATE, SECRET, b"{}")
+        self._cluster.network.send("raw", peer_id, [request_id, *frames])
+
+    def corrupt_replica(self, random: Random) -> None:
+        """Add a record to a replica, just before it gets a transaction from another peer.
+
+        At any other time, the replica could become the leader first, whose state is correct by definition.
+        """
+        node = random.choice([app.node for app in self._alive if app.node is not None])
+        replica, stores = (node.member or node).replica, self.history.stores
+
+        def apply(batch: EntryBatch, known: Mapping[tuple[int, int], Store] = {}) -> None:
+            position, store = replica.state
+            is_next = replica.failure is None and batch.first_index <= position.log_index + 1 <= batch.last_index
+            is_due = is_next and batch.last_index < len(stores) and stores[batch.last_index].entry_id != store.entry_id
+            if is_due and not known:
+                del replica.apply
+                spaces = store.spaces | {"#corruption": EMPTY.write(b"key", b"value")}
+                replica.state = replica.state._replace(store=store._replace(spaces=spaces))
+                self.counts["corrupted replicas"] += 1
+            Replica.apply(replica, batch, known)
+
+        replica.apply = apply  # type: ignore[method-assign]
+
+    # --- the workload -------------------------------------------------------------------------------------------------
+
+    def _next_operation(self) -> None:
+        if not self._is_calling:
+            return
+        random, cluster = self._random, self._cluster
+        if alive := self._alive:
+            app = random.choice(alive)
+            # Operations that start together share a batch.
+            for _ in range(random.choice((1, 1, 1, 3))):
+                is_read = random.random() < 0.35
+                self._spawn(app, self._read if is_read else partial(self._call, call=self._draw_call(app)))
+        cluster.call_at(cluster.now + random.expovariate(1 / self._think_seconds), self._next_operation)
+
+    def _draw_call(self, app: _Application) -> _Call:
+        random = self._random
+        if self._keyed_calls and random.random() < 0.15:
+            return random.choice(self._keyed_calls[-4:])
+        number, kind = next(self._numbers), random.random()
+        if kind < 0.02:
+            return _Call(number, "hang")
+        if kind < 0.04:
+            return _Call(number, "alias")
+        if kind < 0.2:
+            return _Call(number, "note" if app.code == 1 else "remark")
+        has_key = random.random() < 0.3
+        if kind < 0.35:
+            call = _Call(number, "set_timer", (random.choice((0.0, 0.1, 0.4)), random.random() < 0.3), has_key)
+        else:
+            call = _Call(number, "transfer", (*random.sample(app_v1.ACCOUNTS, 2), random.randint(1, 9)), has_key)
+        if has_key:
+            self._keyed_calls.append(call)
+        return call
+
+    def _spawn(self, app: _Application, operation: Callable[[_Application], Awaitable[object]]) -> None:
+        async def run() -> None:
+            await operation(app)
+            app.pending -= 1
+
+        app.pending += 1
+        app.process.spawn(run())
+
+    def _caller(self, app: _Application, key: str | None = None) -> Any:
+        return app.caller.options(timeout=self._random.choice((0.05, 0.4, 1.5, 1.5)), idempotency_key=key)
+
+    def _note(self, app: _Application, text: str) -> None:
+        self._cluster.trace.note(self._cluster.now, f"{app.process.name}: {text}")
+
+    async def _call(self, app: _Application, call: _Call) -> bool:
+        """Make a call, check its outcome, and return whether it has succeeded."""
+        history, was_recovered, length = self.history, self._is_recovered, self.history.length
+        caller = self._caller(app, str(call.number) if call.has_key else None)
+        history.on_attempt(call.number)
+        self._note(app, f"calls {call}")
+        try:
+            before, event = await caller._apply(getattr(app.bank, call.name), (call.number, *call.arguments), {})
+        except OutcomeUnknownError:
+            self._note(app, f"call {call.number} has an unknown outcome")
+            self.counts["unknown outcomes"] += 1
+            return False
+        except (*_REFUSALS, ValueError) as error:
+            self._note(app, f"call {call.number} fails with {type(error).__name__}")
+            history.on_failure(call.number, error)
+            if isinstance(error, ValueError) and call.name != "alias" and was_recovered == self._is_recovered:
+                history.check_read(f"the exception of call {call.number}", error.args[0], length)
+            return False
+        self._note(app, f"call {call.number} returns revision {event.revision}")
+        self.counts["successful calls"] += 1
+        if was_recovered == self._is_recovered:
+            history.on_result(call.number, before, event)
+            if app.node is not None:
+                self._read_locally(app, before.length + 1)
+        return True
+
+    async def _read(self, app: _Application) -> bool:
+        """Make a linearizable read, and return whether it has succeeded."""
+        was_recovered, length = self._is_recovered, self.history.length
+        if app.node is not None and app.seen is not None:
+            self._read_locally(app, 0)
+        try:
+            caller = self._caller(app)
+            audit = await (caller._query(app.bank.audit, (), {}) if app.node is None else caller._refresh())
+        except _REFUSALS:
+            return False
+        if was_recovered == self._is_recovered:
+            if app.node is None:
+                self.history.check_read(f"a query of {app.process.name}", audit, length)
+            else:
+                self._read_locally(app, length)
+        return True
+
+    def _read_locally(self, app: _Application, length_min: int) -> None:
+        audit = app.bank.audit()
+        self.history.check_read(app.process.name, audit, max(length_min, app.seen or 0))
+        app.seen = audit.length
+
+    # --- checks -------------------------------------------------------------------------------------------------------
+
+    def _on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        history, faults, cluster = self.history, self._faults, self._cluster
+        announced = history.stores[-1].space(manifests.MEMBERS)
+        has_fixed_members = not (faults["membership change"] or faults["peer list change"] or self._is_recovered)
+        for event in history.commit(batch):
+            self.counts[f"{event.kind} events"] += 1
+            if event.kind == "upgrade" and has_fixed_members and (lagging := {*cluster.ids} - self._upgraded):
+                raise Violation("upgrade", f"the upgrade commits before {sorted(lagging)} have the new code")
+            is_outvoted = faults["clock jump"] <= (has_fixed_members and len(cluster.ids) > 2)
+            # A new leader may trust a clock that is one second ahead.
+            if is_outvoted and not faults["clock drift"] and event.time > peer.clock.wall_start + cluster.now + 1.01:
+                raise Violation("clock", f"the cluster time is ahead of the real time: {event}")
+        if history.stores[-1].space(manifests.MEMBERS) is not announced:
+            self._handovers.clear()
+        assert isinstance(peer.machine, Member)
+        if (replica := peer.machine.replica).failure is None:
+            history.check_replica(peer.id, replica.state)
+        elif not self.counts["corrupted replicas"]:
+            raise Violation("replica", f"the replica of {peer.id} has failed: {replica.failure}")
+
+    def _watch_handovers(self, app: _Application) -> None:
+        """Check that leadership does not bounce between code versions."""
+        transfer = app.process.host.running.transfer
+        begin = transfer.begin
+
+        def on_begin(target: str | None, now: float, reason: str, **options: Any) -> Any:
+            if target is not None and reason.startswith("the code of"):
+                self.counts["handovers"] += 1
+                if self._handovers[-1:] != [code := self._members[target].code]:
+                    self._handovers.append(code)
+                # The first two may rest on a manifest that is being replaced.
+                if len(self._handovers) > 2:
+                    raise Violation("handover", f"leadership bounces between the code versions {self._handovers}")
+            return begin(target, now, reason, **options)
+
+        transfer.begin = on_begin  # type: ignore[method-assign, assignment]
+
+    # --- the end of the run -------------------------------------------------------------------------------------------
+
+    def stop_calling(self) -> None:
+        """Start no more operations."""
+        self._is_calling = False
+
+    def finish(self) -> None:
+        """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
+        self._check_liveness()
+        if self._random.random() < 0.15 and len(self._voters()) > 2:
+            self._recover()
+            self._check_liveness()
+
+    def _voters(self) -> list[SimulatedPeer]:
+        self._wait(self._cluster.leader, "a leader")
+        leader = self._cluster.leader()
+        assert leader is not None
+        return [peer for peer in self._cluster.alive if peer.id in leader.running.raft.configuration.urls]
+
+    def _restart_unfit_members(self, voters: list[SimulatedPeer]) -> None:
+        """Act as an operator would if code cannot run on the data, or if no replica is left to copy."""
+        has_latest = self.history.version > 1 or any(self._members[peer.id].code == _LATEST for peer in voters)
+        has_failed = all(isinstance(peer.machine, Member) and peer.machine.has_failed for peer in voters)
+        # A member that stays down blocks the upgrade.
+        is_blocked = any(peer.is_down_permanently for peer in self._cluster.peers.values()) and not self._is_recovered
+        code = 2 if is_blocked and self.history.version == 1 else _LATEST
+        for peer in voters:
+            if has_failed or (has_latest and self._members[peer.id].code != code):
+                self._codes[peer.id] = code if has_latest else self._members[peer.id].code
+                self._cluster.kill(peer.id)
+                self.start_peer(peer.id)
+
+    def _check_liveness(self) -> None:
+        """Check that every process can write and read, that all timers fire, and that the replicas converge."""
+        voters = self._voters()
+        self._restart_unfit_members(voters)
+        apps = [app for app in self._alive if app.process.incarnation is None or app.process.host in voters]
+
+        async def probe(app: _Application) -> None:
+            # Only some write, because a seed must be cheap.
+            while self._random.random() < 0.3 or app is apps[0]:
+                if await self._call(app, _Call(next(self._numbers), "set_timer", (0.0, False))):
+                    break
+                self._restart_unfit_members(voters)
+                await app.process.sleep(0.1)
+            while not await self._read(app):
+                await app.process.sleep(0.1)
+
+        for app in apps:
+            self._spawn(app, probe)
+        for app in apps:
+            self._wait(partial(_is_idle, app), f"a write and a read of {app.process.name}")
+        self._wait(lambda: not self.history.has_timers, "all timers to fire")
+        index = len(self.history.stores) - 1
+        for app in apps:
+            if (node := app.node) is not None:
+                self._wait(partial(_has_reached, app, index), f"the replica of {app.process.name}")
+                if app.process.is_alive:
+                    self.history.check_replica(app.process.name, node.replica.state)
+
+    def _recover(self) -> None:
+        """Lose the majority, and recover from a member that lags, as with ``zmqraft data recover``."""
+        cluster, leader = self._cluster, self._cluster.leader()
+        survivor = self._random.choice([peer for peer in self._voters() if peer is not leader])
+        cluster.kill(survivor.id)
+        survivor.is_down_permanently = True
+        self._is_calling = True
+        self._next_operation()
+        cluster.run(0.3)
+        self._is_calling = False
+        for peer in cluster.alive:
+            cluster.kill(peer.id)
+        for peer in cluster.peers.values():
+            peer.is_down_permanently = peer is not survivor
+        cluster.trace.note(cluster.now, f"*** recovery from {survivor.id}")
+        request_id = int(survivor.wall_seconds()).to_bytes(4) + b"recovery"
+        with mock.patch.object(offline, "new_request_id", return_value=request_id):
+            offline.recover_offline(survivor.settings, None, lambda plan: True, fs=survivor.disk)
+        self.history.truncate_after(cluster.invariants.on_recover(survivor.id))
+        self._is_recovered = True
+        self.counts["recoveries"] += 1
+        for app in self._all:
+            app.seen = None
+        self.start_peer(survivor.id)
+
+    def _wait(self, condition: Callable[[], object], what: str) -> None:
+        self._cluster.run_until(condition, _RECOVERY_SECONDS, what)
+
+
+def _is_idle(app: _Application) -> bool:
+    return not app.pending or not app.process.is_alive
+
+
+def _has_reached(app: _Application, index: int) -> bool:
+    assert app.node is not None
+    return not app.process.is_alive or (app.node.is_ready and app.node.replica.state.position.log_index >= index)
+
+
+def _raise(error: Exception) -> None:
+    raise error

@@ -287,12 +287,10 @@ class SimulatedClient:
                 self._send(update)
         elif not ok and result is ABSENT:
             # A permanent rejection. It is legitimate if the leader's clock was skewed before its log had any request
-            # id, if an application with a skewed clock wrote to the log, or if the leader installed a snapshot without
-            # request ids.
+            # id, or if the leader installed a snapshot without request ids.
             del self._pending[pending.message_id]
             self.rejected += 1
-            is_legitimate = pending.may_be_rejected or self._cluster.has_skewed_request_ids
-            if not is_legitimate and self._cluster.peers[peer_id].log.requests_expired_until <= 1:
+            if not pending.may_be_rejected and self._cluster.peers[peer_id].log.requests_expired_until <= 1:
                 raise Violation(
                     "refused", f"{peer_id} rejects update {pending.message_id.hex()} with a valid timestamp"
                 )

@@ -132,14 +132,14 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.responses = ResponseTracker()
         #: Response callbacks of clients, by endpoint. Each receives the peer id and the frames.
         self.clients: dict[str, Callable[[str, list[bytes]], None]] = {}
-        #: Whether applications may create request ids with skewed timestamps.
-        self.has_skewed_request_ids = False
         self._endpoints = itertools.count(1)
         self._crash_random = Random(f"{seed} crash")
         # By peer id, then by identity and message id: the frames, and whether the request is a duplicate.
         self._requests: dict[str, dict[tuple[bytes, bytes], tuple[Sequence[bytes], bool]]] = defaultdict(dict)
         #: Called with the peer and the error when a peer crashes.
         self.crash_handler: Callable[[SimulatedPeer, BaseException], None] = self._fail
+        #: Called with the peer and the batch after a peer has applied entries.
+        self.apply_handler: Callable[[SimulatedPeer, EntryBatch], None] = lambda peer, batch: None
         #: Called with the peer and an operation name, such as ``"election"``, during that operation.
         self.on_operation: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
         #: Called with the peer and the error when a peer fails to start.
@@ -291,6 +291,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.invariants.on_apply(peer, batch)
         self.responses.on_apply(peer, (batch.request_id(position) for position in range(len(batch))))
         self._check_state(peer, batch.last_index)
+        self.apply_handler(peer, batch)
 
     def on_restore(self, peer: SimulatedPeer, index: int) -> None:
         self.invariants.on_restore(peer, index)

@@ -69,18 +69,30 @@ KINDS: dict[str, _Limits] = {
 _BOOTSTRAP_KINDS = ("partition", "slow link", "kill", "pause", "misrouting", "disk wipe")
 #: Like `KINDS`, for applications with replicated objects.
 APPLICATION_KINDS: dict[str, _Limits] = {
-    "code version change": (0.7, 1.0, 0, 1, 6),
-    "state corruption": (0.25, 0.0, 0, 1, 1),
+    "code version change": (0.4, 0.6, 1, 4, 3),
+    "rolling deploy": (0.3, 1.0, 1, 4, 1),
+    "state corruption": (0.3, 0.0, 0, 1, 2),
+    "application restart": (0.3, 0.0, 0, 1, 2),
+    "application pause": (0.2, 1.5, 0, 1, 2),
+    "raw update": (0.2, 0.0, 0, 1, 2),
 }
 
 
 def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -> list[Fault]:
     """Return a seed's faults, sorted by time. Each run enables a random, non-empty subset of the kinds."""
     random = Random(f"{seed} faults")
-    possible = KINDS | APPLICATION_KINDS if with_applications else KINDS
+    possible = KINDS
+    if with_applications:
+        # These runs are shorter, and need some time with a leader.
+        possible = {kind: _scaled(limits) for kind, limits in KINDS.items()} | APPLICATION_KINDS
     kinds = [kind for kind in possible if random.random() < possible[kind][0]] or [random.choice(list(possible))]
     faults = [fault for kind in kinds for fault in _plan_kind(kind, possible[kind], random, seconds)]
     return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.number))
+
+
+def _scaled(limits: _Limits) -> _Limits:
+    probability, longest, low, high, count_max = limits
+    return probability * 0.6, longest * 0.5, low, high, (count_max + 1) // 2
 
 
 def _plan_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> list[Fault]:

@@ -69,6 +69,8 @@ class Faults:
         cluster.crash_handler = self._on_crash
         cluster.on_start_failure = self._on_start_failure
         cluster.on_operation = self._on_operation
+        if applications is not None:
+            applications.start_peer = self._start
         for fault in faults:
             cluster.call_at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
@@ -143,7 +145,7 @@ class Faults:
             network.cut |= self._partition_links(int(fault.value), ids)
             if leader is None or not leader.running.link_urls:
                 # A single-peer cluster has no links to cut, so isolate it from the clients.
-                network.cut |= {(name, ids[0]) for name in cluster.clients}
+                network.cut |= {(name.partition("/")[0], ids[0]) for name in cluster.clients}
 
         self._sustain(
             fault, begin, lambda: network.heal(breaking=random.choice((0.0, 0.5, 1.0))), self._watch_counters("stalled")
@@ -325,12 +327,13 @@ class Faults:
             peer = cluster.peers[peer_id]
             if self._starts.get(peer_id) == when and peer.engine is None and not peer.is_down_permanently:
                 del self._starts[peer_id]
-                cluster.start(peer_id)
-                self._on_start(peer)
+                self._start(peer_id)
 
         cluster.call_at(when, start)
 
-    def _on_start(self, peer: SimulatedPeer) -> None:
+    def _start(self, peer_id: str) -> None:
+        self._cluster.start(peer_id)
+        peer = self._cluster.peers[peer_id]
         if peer.engine is not None and self._corrupted.pop(peer.id, None) is not None:
             # The peer has repaired the entry locally or from other peers, and `Invariants.on_log_open` found nothing
             # missing.
@@ -399,25 +402,51 @@ class Faults:
             writer.write(chunk)
         writer.finish().close()
 
-    def _code_version_change(self, fault: Fault, random: Random) -> None:
-        """Restart a peer, with the old or new application version if it runs one."""
-        victim = self._victim(random)
-        if self._applications is not None:
-            self._applications.change(victim, random)
-        self._cluster.kill(victim.id)
-        self.delivered["code version change"] += 1
-        self._start_later(victim.id, fault.duration)
-
-    def _state_corruption(self, fault: Fault, random: Random) -> None:
-        if self._applications is None or not self._applications.corrupt_state(self._victim(random)):
-            self._retry(fault)
-        else:
-            self.delivered["state corruption"] += 1
-
     def _pause(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
         victim.paused_until = self._cluster.now + fault.duration
         self.delivered["pause"] += 1
+
+    # --- applications -------------------------------------------------------------------------------------------------
+
+    @property
+    def _apps(self) -> Applications:
+        assert self._applications is not None
+        return self._applications
+
+    def _deploy(self, peer: SimulatedPeer, code: int, seconds: float) -> None:
+        if not self._is_healed:
+            self._apps.set_code(peer.id, code)
+            if peer.engine is not None:
+                self._cluster.kill(peer.id)
+                self._start_later(peer.id, seconds)
+
+    def _code_version_change(self, fault: Fault, random: Random) -> None:
+        """Restart one peer with any code version, which may be a rollback."""
+        self._deploy(self._victim(random), int(fault.value), fault.duration)
+        self.delivered[fault.kind] += 1
+
+    def _rolling_deploy(self, fault: Fault, random: Random) -> None:
+        cluster, code = self._cluster, min(int(fault.value) + 1, 3)
+        for peer in cluster.peers.values():
+            cluster.call_at(cluster.now + fault.duration * random.random(), partial(self._deploy, peer, code, 0.05))
+        self.delivered[fault.kind] += 1
+
+    def _state_corruption(self, fault: Fault, random: Random) -> None:
+        self._apps.corrupt_replica(random)
+        self.delivered[fault.kind] += 1
+
+    def _application_restart(self, fault: Fault, random: Random) -> None:
+        self._apps.restart_remote(random)
+        self.delivered[fault.kind] += 1
+
+    def _application_pause(self, fault: Fault, random: Random) -> None:
+        self._apps.pause_remote(random, fault.duration)
+        self.delivered[fault.kind] += 1
+
+    def _raw_update(self, fault: Fault, random: Random) -> None:
+        self._apps.send_raw_update((self._cluster.leader() or self._victim(random)).id, random)
+        self.delivered[fault.kind] += 1
 
     # --- disks --------------------------------------------------------------------------------------------------------
 

@@ -39,6 +39,11 @@ class Fingerprint(NamedTuple):
     kind: EntryType
     crc: int
 
+    @property
+    def is_update(self) -> bool:
+        """Whether a client has sent the entry. Those of replicated objects have no request id."""
+        return self.kind is EntryType.STATE and self.request_id != constants.REQUEST_ID_NONE
+
 
 @functools.lru_cache(maxsize=1024)
 def _fingerprint(frame: bytes) -> Fingerprint:
@@ -98,7 +103,7 @@ class Agreement:
             raise Violation(
                 "committed", f"{peer_id} commits entry {index}, but the last committed entry is {len(self.committed)}"
             )
-        if entry.kind is EntryType.STATE and self.indexes.setdefault(entry.request_id, index) != index:
+        if entry.is_update and self.indexes.setdefault(entry.request_id, index) != index:
             other = self.indexes[entry.request_id]
             raise Violation("duplicate update", f"update {entry.request_id.hex()} is at {other} and at {index}")
         self.committed.append(entry)
@@ -207,6 +212,12 @@ class Invariants(Agreement):
         lost_log = old.log[: old.held] if old.is_admitted else old.lost_log
         self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
         self._seen.pop(peer_id, None)
+
+    def on_recover(self, peer_id: str) -> int:
+        """Forget the committed entries that the only survivor lacks, and return the number of those that remain."""
+        count = self._committed_prefix(self.logs[peer_id][: self._models[peer_id].held])
+        del self.committed[count:], self._commit_terms[count:]
+        return count
 
     def on_response(self, peer_id: str, responder_id: str) -> None:
         """Record that a response has reached a peer."""
@@ -452,7 +463,7 @@ class Invariants(Agreement):
         """Check that a leader bounds its uncommitted updates, even without a quorum."""
         raft = peer.running.raft
         uncommitted = self.logs[peer.id][raft.commit_index :]
-        count = sum(entry.term == raft.current_term and entry.kind is EntryType.STATE for entry in uncommitted)
+        count = sum(entry.term == raft.current_term and entry.is_update for entry in uncommitted)
         if count > UNCOMMITTED_MAX:
             raise Violation("bound", f"{peer.id} has accepted {count} uncommitted updates")
 

@@ -17,6 +17,7 @@ from typing import Any, cast
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import Bytes
+from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
@@ -32,8 +33,8 @@ from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
 from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
+from zmqraft.testing.simulator.driver import ClientNetwork, SimulatedConnection, SimulatedDriver
 from zmqraft.testing.simulator.environment import Environment
-from zmqraft.testing.simulator.runner import ClientNetwork, SimulatedConnection
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
 
@@ -210,9 +211,10 @@ class _LocalUpdates(LocalUpdates):
         self._cluster = cast(ClientNetwork, cluster)
 
     def connect(self) -> InternalClient:
-        settings = self._peer.settings
-        connection = SimulatedConnection(self._cluster, self._peer, self.known_peers(), settings.secret)
-        return cast(InternalClient, connection)
+        peer = self._peer
+        session = ClientSession(self.known_peers(), secret=peer.settings.secret, timeout=0.5, grace_delay_s=0.1)
+        driver = SimulatedDriver(self._cluster, peer, peer.id, session, Random(peer.incarnation))
+        return cast(InternalClient, SimulatedConnection(session, driver))
 
 
 class SimulatedPeer:

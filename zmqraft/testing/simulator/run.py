@@ -12,12 +12,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
+from typing import Any
 
 from zmqraft import constants
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryType, Protocols
 from zmqraft.testing.histories import HistoryError, check_key_values, check_log
-from zmqraft.testing.simulator.applications import Applications, random_update
+from zmqraft.testing.simulator.applications import Applications
 from zmqraft.testing.simulator.clients import SimulatedClient
 from zmqraft.testing.simulator.cluster import SimulatedCluster
 from zmqraft.testing.simulator.environment import Violation
@@ -29,6 +30,8 @@ __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 
 #: The length of the fault phase, in virtual seconds.
 _FAULTS_S = 4.0
+#: The same with replicated objects, which cost more per second.
+_APPLICATION_FAULTS_S = 2.5
 #: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
 _FAULTS_EXTENSION_S = 10.0
 #: The recovery time limit, in election timeouts.
@@ -40,6 +43,8 @@ _START_EXTRA_S = 0.6
 _ELECTION_TIMEOUTS_MS = ((100, 150), (200, 300), (200, 300), (200, 600), (200, 1000))
 #: The choices for message size limits, in bytes.
 _MESSAGE_SIZES = (64, 512, 65536)
+#: An entry size limit at which many transactions are split into fragments, in bytes.
+_FRAGMENT_SIZE = 512
 
 
 @dataclass
@@ -59,7 +64,7 @@ class RunResult:
         leaders: The number of terms with a leader.
         iterations: The number of loop iterations of all peers.
         fast_iterations: The number of fast-path iterations.
-        counts: The number of faults that had an effect, by kind.
+        counts: The number of faults that had an effect, and of notable events in the applications, by kind.
     """
 
     seed: int
@@ -97,12 +102,8 @@ class Workload:
     uses_fast_path: bool = True
 
 
-def _no_state(_: StateMachineBase) -> None:
-    """Make peers apply one entry at a time, so that `Applications` can compare their states."""
-
-
 _DEFAULT = Workload()
-OBJECTS = Workload(command=random_update, state_of=_no_state, has_applications=True)
+OBJECTS = Workload(has_applications=True)
 
 
 def run_seed(
@@ -139,12 +140,14 @@ def run_seed(
 
 
 def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None, workload: Workload) -> RunResult:
-    drawn = (
-        draw_faults(seed, _FAULTS_S, with_applications=workload.has_applications) if faults is None else list(faults)
-    )
+    seconds = _APPLICATION_FAULTS_S if workload.has_applications else _FAULTS_S
+    drawn = draw_faults(seed, seconds, with_applications=workload.has_applications) if faults is None else list(faults)
     random = Random(f"{seed} run")
     size = random.choice((1, 3, 3, 3, 3, 5))
     timeouts = random.choice(_ELECTION_TIMEOUTS_MS)
+    settings: dict[str, Any] = {}
+    if workload.has_applications and random.random() < 0.2:
+        settings["max_log_entry_data_size"] = _FRAGMENT_SIZE
     cluster = SimulatedCluster(
         size,
         seed,
@@ -156,25 +159,19 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         index_file_capacity=random.choice((4, 16, 16)),
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
-        # Clocks jump by up to 9 hours, which is between these two TTLs. Applications with skewed clocks write future
-        # timestamps to the log, so with the short TTL, valid request ids could count as expired.
-        request_id_ttl=max(
-            random.choice((20 * 60_000, 24 * 3600_000)), 24 * 3600_000 if workload.has_applications else 0
-        ),
+        # Clocks jump by up to 9 hours, which is between these two TTLs.
+        request_id_ttl=random.choice((20 * 60_000, 24 * 3600_000)),
+        **settings,
     )
     if not workload.uses_fast_path:
         cluster.limits.fast_path_s = 0.0
-    applications = None
-    if workload.has_applications:
-        has_accurate_clocks = not any(fault.kind.startswith("clock") for fault in drawn)
-        # The label is part of the seed: changing it changes every run.
-        applications = Applications(cluster, Random(f"{seed} programs"), has_accurate_clocks=has_accurate_clocks)
+    applications = Applications(cluster, drawn) if workload.has_applications else None
     run = _Run(cluster, drawn, random, workload, applications)
     violation, message = None, ""
     cluster.limits.append_size_max = random.choice(_MESSAGE_SIZES)
     cluster.limits.fragment_size_min = random.choice(_MESSAGE_SIZES) // 2
     try:
-        run.execute()
+        run.execute(seconds)
         if faults is None and run.faults.undelivered:
             raise Violation("undelivered", f"faults without effect: {', '.join(run.faults.undelivered)}")
     except HistoryError as error:
@@ -199,7 +196,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         len(cluster.invariants.leaders),
         cluster.iterations,
         cluster.fast_iterations,
-        run.faults.delivered,
+        run.faults.delivered + (Counter() if applications is None else applications.counts),
     )
 
 
@@ -219,9 +216,32 @@ class _Run:
         self._workload = workload
         self._clients: list[SimulatedClient] = []
 
-    def execute(self) -> None:
-        cluster, random = self.cluster, self._random
+    def execute(self, seconds: float) -> None:
+        cluster, applications = self.cluster, self._applications
         cluster.start()
+        if applications is None:
+            self._start_clients()
+        else:
+            applications.start()
+        cluster.run(seconds)
+        longest = cluster.now + _FAULTS_EXTENSION_S
+        while not self.faults.all_delivered and cluster.now < longest:
+            cluster.run(0.1)
+        self.faults.heal()
+        if applications is None:
+            for client in self._clients:
+                client.stop()
+            self._check_liveness()
+            self._check_histories()
+            return
+        applications.stop_calling()
+        operator = self.faults.operator
+        cluster.run_until(lambda: operator is None or operator.is_idle, what="membership changes to finish")
+        cluster.run_until(self._is_settled, what="logs and membership to converge")
+        applications.finish()
+
+    def _start_clients(self) -> None:
+        cluster, random = self.cluster, self._random
         self._clients = [
             SimulatedClient(
                 cluster,
@@ -238,21 +258,6 @@ class _Run:
             for number in range(random.choice((1, 2, 2, 3)))
         ]
         self._send_unauthenticated()
-        cluster.run(_FAULTS_S)
-        longest = cluster.now + _FAULTS_EXTENSION_S
-        while not self.faults.all_delivered and cluster.now < longest:
-            cluster.run(0.1)
-        self.faults.heal()
-        for client in self._clients:
-            client.stop()
-        self._check_liveness()
-        if self._applications is not None:
-            # A pending membership change could leave too few members for the checks in `finish`.
-            operator = self.faults.operator
-            cluster.run_until(lambda: operator is None or operator.is_idle, 5.0, "membership changes to finish")
-            cluster.run_until(self._is_settled, 5.0, "logs to converge")
-            self._applications.finish()
-        self._check_histories()
 
     def _send_unauthenticated(self) -> None:
         """Send updates with a wrong secret, which peers must neither append nor respond to."""
@@ -309,12 +314,8 @@ class _Run:
 
     def _check_histories(self) -> None:
         history = [operation for client in self._clients for operation in client.history]
-        # Applications with replicated objects also write to the log.
-        known = None if self._applications is None else {operation.request_id for operation in history}
-        log = [
-            entry.request_id if entry.kind is EntryType.STATE and (known is None or entry.request_id in known) else None
-            for entry in self.cluster.invariants.committed
-        ]
+        committed = self.cluster.invariants.committed
+        log = [entry.request_id if entry.kind is EntryType.STATE else None for entry in committed]
         check_log(history, log)
         if self._workload.command is not None:
             return

@@ -1,47 +1,93 @@
-"""Coroutine scheduling and client connections in virtual time, for replicated objects."""
+"""Processes, threads and coroutines in virtual time: the `Platform` of replicated objects."""
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
 from functools import partial
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final
 
-from zmqraft.client.session.entries_request import ReadIndexRequest
-from zmqraft.client.session.requests import ClusterInfo, ClusterInfoRequest, MessageRequest, Request, UpdateRequest
-from zmqraft.client.session.session import ClientSession
-from zmqraft.protocol import new_request_id
-from zmqraft.testing.simulator.network import Network
+from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.worker import Aborted, Job, Steps
+from zmqraft.testing.simulator.cluster import SimulatedCluster
+from zmqraft.testing.simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
+from zmqraft.testing.simulator.peer import SimulatedPeer
 
-_T = TypeVar("_T")
+#: The durations of a job, in seconds. The longest one exceeds the executor's time slice.
+_JOB_SECONDS: Final = (0.0,) * 12 + (0.0005, 0.002, 0.002, 0.006, 0.006, 0.02, 0.02, 0.06)
 
-#: Client timeouts, in seconds.
-_TIMEOUT_S = 0.5
-_GRACE_DELAY_S = 0.1
+#: The worker whose job is running. Commands get their randomness and their clock from it.
+current_worker: Final[ContextVar[SimulatedWorker]] = ContextVar("zmqraft.simulator.worker")
 
 
-class Process(Protocol):
-    """A simulated process. Times are in seconds."""
+class Process:
+    """A process on the machine of the peer ``host``, whose clocks and partitions it shares. Implements `Platform`."""
+
+    def __init__(self, cluster: SimulatedCluster, host: SimulatedPeer, name: str, random: Random) -> None:
+        self.cluster = cluster
+        self.host = host
+        self.name = name
+        self.random = random
+        self.now, self.wall_seconds = host.now, host.wall_seconds
+        #: The virtual time until which the process is suspended, as if by SIGSTOP.
+        self.paused_until = 0.0
+        #: If the process runs the peer: its incarnation. The process pauses and exits with the peer.
+        self.incarnation: int | None = None
+        self.has_exited = False
+        self._tasks: dict[Task, None] = {}
 
     @property
-    def id(self) -> str: ...
-    def now(self) -> float: ...
-    def wall_seconds(self) -> float: ...
-    def call_at(self, when: float, step: Callable[[], None]) -> None:
-        """Run a step at ``when``, or immediately if that is past. Process exit cancels it."""
+    def is_alive(self) -> bool:
+        """Whether the process has not exited."""
+        return not self.has_exited and self.incarnation in (None, self.host.incarnation)
+
+    def call_at(self, when: float, step: Callable[[], object]) -> None:
+        """Run a step at the monotonic time ``when``, or soon if that is past."""
+        self.call_later(self.host.clock.delay(when, self.cluster.now), step)
+
+    def call_later(self, delay: float, step: Callable[[], object]) -> None:
+        """Run a step after ``delay`` virtual seconds, unless the process exits first."""
+        cluster = self.cluster
+
+        def run() -> None:
+            if not self.is_alive:
+                return
+            paused_until = self.paused_until if self.incarnation is None else self.host.paused_until
+            if paused_until > cluster.now:
+                cluster.call_at(paused_until, run)
+            else:
+                step()
+
+        cluster.call_at(cluster.now + delay, run)
+
+    def start_driver(self, session: CallSession) -> SimulatedDriver:
+        """See `Platform.start_driver`."""
+        return SimulatedDriver(self.cluster, self, self.host.id, session, self.random)
+
+    def start_worker(self, name: str, steps: Steps[None], on_error: Callable[[BaseException], None]) -> SimulatedWorker:
+        """Start a worker. An exception from ``steps`` ends the run."""
+        return SimulatedWorker(self, steps)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine that only waits for a `SimulatedSignal`. An exception from it ends the run."""
+        task = Task(self, coroutine, self._tasks)
+        self.call_later(0.0, task.advance)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for a duration on the process's clock."""
+        await SimulatedSignal(self).wait(self.now() + seconds)
+
+    def close(self) -> None:
+        """Unwind the coroutines at the end of the run, so that the garbage collector does not resume them."""
+        self.has_exited = True
+        for task in [*self._tasks]:
+            task.cancel()
 
 
-class ClientNetwork(Protocol):
-    """The part of `SimulatedCluster` that clients connect through."""
-
-    network: Network
-    clients: dict[str, Callable[[str, list[bytes]], None]]
-
-    def new_endpoint(self, process_id: str) -> str: ...
-    def id_of(self, url: str) -> str: ...
+# --- coroutines -------------------------------------------------------------------------------------------------------
 
 
 class _Suspend:
@@ -58,47 +104,41 @@ class _Cancelled(BaseException):
     """Cancels a coroutine at the end of the run."""
 
 
-class _Task:
-    """A coroutine that only awaits `_Suspend`. It is in ``tasks`` until it finishes."""
+class Task:
+    """A coroutine, which is in ``tasks`` until it finishes."""
 
-    def __init__(self, process: Process, coroutine: Coroutine[Any, Any, None], tasks: set[_Task]) -> None:
+    def __init__(self, process: Process, coroutine: Coroutine[Any, Any, None], tasks: dict[Task, None]) -> None:
         self._process = process
         self._coroutine = coroutine
         self._tasks = tasks
         self._pauses = 0
-        tasks.add(self)
-        self._advance()
+        tasks[self] = None
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
+        """Run the coroutine until it waits."""
         try:
             begin = self._coroutine.send(None)
         except BaseException as end:
-            self._tasks.remove(self)
-            if isinstance(end, StopIteration):
-                return
-            raise
-        self._pauses += 1
-        begin(partial(self._resume, self._pauses))
+            del self._tasks[self]
+            if not isinstance(end, StopIteration):
+                raise
+        else:
+            begin(partial(self._resume, self._pauses))
 
     def _resume(self, pause: int) -> None:
         if pause == self._pauses:
             self._pauses += 1
-            self._process.call_at(0.0, self._advance)
+            self._process.call_later(0.0, self.advance)
 
-    def is_alive(self) -> bool:
-        return self in self._tasks
-
-    def end(self) -> None:
-        """Cancel the coroutine. ``close()`` does not work with asynchronous generators."""
-        with contextlib.suppress(_Cancelled):
-            self._coroutine.throw(_Cancelled())
-
-    def join(self) -> None:
-        """Return immediately: virtual time cannot advance while the caller blocks."""
+    def cancel(self) -> None:
+        """Unwind the coroutine, even if its cleanup waits. ``close()`` cannot do that."""
+        with contextlib.suppress(_Cancelled, Exception):
+            while True:
+                self._coroutine.throw(_Cancelled())
 
 
-class _Signal:
-    """An auto-reset event with a single waiter."""
+class SimulatedSignal:
+    """A `Signal` in virtual time."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -106,10 +146,13 @@ class _Signal:
         self._resume: Callable[[], None] = lambda: None
 
     def set(self) -> None:
+        """See `Signal.set`."""
         self._is_set = True
         self._resume()
 
     async def wait(self, deadline: float = math.inf) -> bool:
+        """See `Signal.wait`."""
+
         def begin(resume: Callable[[], None]) -> None:
             self._resume = resume
             if deadline < math.inf:
@@ -121,156 +164,69 @@ class _Signal:
         return is_set
 
 
-class SimulatedRunner:
-    """Runs all tasks of a process in the simulator's thread."""
-
-    def __init__(self, cluster: ClientNetwork, process: Process, random: Random) -> None:
-        self._cluster = cluster
-        self._process = process
-        self._random = random
-        self._tasks: set[_Task] = set()
-        self.now = process.now
-        self.wall_seconds = process.wall_seconds
-        self.new_request_id = self._new_request_id
-
-    def _new_request_id(self, seconds: float | None = None) -> bytes:
-        return int(seconds or self.wall_seconds()).to_bytes(4, "big") + self._random.randbytes(8)
-
-    def run(self, steps: Iterator[None]) -> None:
-        for _ in steps:
-            pass
-
-    def call_soon(self, function: Callable[[], None]) -> None:
-        self._process.call_at(0.0, function)
-
-    def start(self, name: str, coroutine: Coroutine[Any, Any, None]) -> _Task:
-        return _Task(self._process, coroutine, self._tasks)
-
-    def close(self) -> None:
-        """Cancel all tasks. The cluster must not run afterwards."""
-        for task in self._tasks:
-            task.end()
-
-    def new_signal(self) -> _Signal:
-        return _Signal(self._process)
-
-    async def result(self, future: Future[_T]) -> _T:
-        if not future.done():
-            await _Suspend(lambda resume: future.add_done_callback(lambda _: resume()))
-        return future.result()
-
-    def connect(self, url: str, secret: bytes) -> SimulatedConnection:
-        return SimulatedConnection(self._cluster, self._process, [(None, url)], secret, follows_leader=False)
-
-    def connect_to_leader(self, peers: Mapping[str, str], secret: bytes) -> SimulatedConnection:
-        return SimulatedConnection(self._cluster, self._process, [*peers.items()], secret)
+# --- threads ----------------------------------------------------------------------------------------------------------
 
 
-class SimulatedConnection:
-    """A real `ClientSession` on the simulated network, with a subset of the methods of `ZmqRaftClient`."""
+class SimulatedWorker:
+    """A `Worker` whose jobs take a random time, so that they interleave with everything else."""
 
-    def __init__(
-        self,
-        cluster: ClientNetwork,
-        process: Process,
-        peers: Sequence[tuple[str | None, str]],
-        secret: bytes,
-        *,
-        follows_leader: bool = True,
-    ) -> None:
-        self._cluster = cluster
-        self._process = process
-        self._secret = secret
-        self._session = ClientSession(
-            peers, secret=secret, timeout=_TIMEOUT_S, grace_delay_s=_GRACE_DELAY_S, follows_leader=follows_leader
-        )
-        # The endpoints of the main connection, and of the connection that polls the other peers.
-        self._name, self._poll_name = cluster.new_endpoint(process.id), cluster.new_endpoint(process.id)
-        cluster.clients[self._name] = lambda peer_id, frames: process.call_at(
-            0.0, partial(self._receive, self._link, frames)
-        )
-        cluster.clients[self._poll_name] = lambda peer_id, frames: process.call_at(
-            0.0, partial(self._receive_hint, frames)
-        )
-        self._link = 0
-        self._target = ""
-        self._step_at = math.inf
+    abandoned_count = 0
 
-    # --- requests -----------------------------------------------------------------------------------------------------
+    def __init__(self, process: Process, steps: Steps[None]) -> None:
+        self.process = process
+        #: A job sets this to simulate an endless loop after the changes that it has made.
+        self.hangs = False
+        self._steps = steps
+        self._is_stopped = self._is_idle = self._is_woken = False
+        # The deadline of the running job.
+        self._deadline = math.inf
+        # Invalidates the scheduled resumptions.
+        self._generation = 0
+        self._resume_later(0.0, None)
 
-    def submit_update(
-        self, data: bytes | bytearray | memoryview, *, request_id: bytes | None = None, timeout: float | None = None
-    ) -> Future[int]:
-        return self._start(UpdateRequest(self._secret, request_id or new_request_id(), bytes(data)), timeout)
+    def wake(self) -> None:
+        """See `Worker.wake`."""
+        if self._is_idle:
+            self._is_idle = False
+            self._resume_later(self.process.random.choice(WAKE_UP_SECONDS), None)
+        else:
+            self._is_woken = True
 
-    def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
-        return self._start(ReadIndexRequest(), timeout)
+    def check(self, now: float) -> float | None:
+        """See `Worker.check`."""
+        if self._deadline <= now:
+            self._deadline = math.inf
+            self._resume_later(0.0, Aborted("a simulated job"))
+        return None if self._is_stopped else self._deadline
 
-    def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
-        return self._start(MessageRequest(self._secret, message_type, frames), timeout)
+    def stop(self) -> None:
+        """See `Worker.stop`. A real thread may be between two jobs, so the generator can take one more step."""
+        self._is_stopped = True
 
-    def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
-        return self._start(ClusterInfoRequest(self._secret), timeout)
+    def _resume_later(self, delay: float, outcome: object) -> None:
+        self._generation += 1
+        self.process.call_later(delay, partial(self._resume, self._generation, outcome))
 
-    def _start(self, request: Request, timeout: float | None) -> Future[Any]:
-        future: Future[Any] = Future()
-        now = self._process.now()
-        request.sink, request.deadline = future, math.inf if timeout is None else now + timeout
-        self._session.start(request, now)
-        self._step()
-        return future
-
-    def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """See `InternalClient.follow`."""
-        self._session.follow(leader_id, peers, self._process.now())
-        self._step()
-
-    def close(self) -> None:
-        """Fail all requests with ClosedError."""
-        self._cluster.clients.pop(self._name, None)
-        self._cluster.clients.pop(self._poll_name, None)
-        self._session.close()
-
-    # --- the session --------------------------------------------------------------------------------------------------
-
-    def _receive(self, link: int, frames: list[bytes]) -> None:
-        if link == self._session.link:
-            self._session.receive(frames, self._process.now())
-            self._step()
-
-    def _receive_hint(self, frames: list[bytes]) -> None:
-        if self._session.poll_urls:
-            self._session.receive_poll_reply(frames, self._process.now())
-            self._step()
-
-    def _step(self) -> None:
-        """Run the session's timers, and flush its outgoing messages."""
-        session, cluster, now = self._session, self._cluster, self._process.now()
-        session.tick(now)
-        if self._link != session.link:
-            self._link = session.link
-            if self._target:
-                cluster.network.reset(self._name, self._target)
-            self._target = "" if session.url is None else cluster.id_of(session.url)
-        while self._target and (frames := session.next_frames()) is not None:
-            cluster.network.send(self._name, self._target, [*frames])
-            session.mark_sent()
-        if session.poll_urls and (poll := session.take_poll()) is not None:
-            # Approximates the round-robin of a DEALER socket.
-            cluster.network.send(
-                self._poll_name, cluster.id_of(session.poll_urls[int(now * 1000) % len(session.poll_urls)]), poll
-            )
-        self._schedule(now)
-
-    def _schedule(self, now: float) -> None:
-        when = self._session.next_time()
-        if when is None or when >= self._step_at > now:
-            return
-        self._step_at = when
-
-        def on_timer() -> None:
-            if self._step_at == when:
-                self._step_at = math.inf
-                self._step()
-
-        self._process.call_at(when, on_timer)
+    def _resume(self, generation: int, outcome: object) -> None:
+        process = self.process
+        while generation == self._generation:
+            self._is_idle, self._deadline = False, math.inf
+            step, outcome = self._steps.send(outcome), None
+            if self._is_stopped:
+                self._generation += 1
+            elif isinstance(step, Job):
+                self._deadline, self.hangs = process.now() + step.timeout, False
+                token = current_worker.set(self)
+                outcome = step.function()
+                current_worker.reset(token)
+                if self.hangs:
+                    self._generation += 1
+                elif seconds := process.random.choice(_JOB_SECONDS):
+                    self._resume_later(seconds, outcome)
+            elif self._is_woken:
+                self._is_woken = False
+            else:
+                self._is_idle = True
+                self._generation += 1
+                if step < math.inf:
+                    process.call_at(step, partial(self._resume, self._generation, None))

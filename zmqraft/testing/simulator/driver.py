@@ -1,0 +1,147 @@
+"""Runs real client sessions on the simulated network."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
+from random import Random
+from typing import Any, Final, Protocol
+
+from zmqraft.client.io.driver import Command
+from zmqraft.client.session.entries_request import ReadIndexRequest
+from zmqraft.client.session.requests import Request, UpdateRequest
+from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import ClosedError
+from zmqraft.testing.simulator.network import Network
+
+#: The delays until a thread wakes up, in seconds.
+WAKE_UP_SECONDS: Final = (0.0,) * 7 + (0.003,)
+
+
+class Scheduler(Protocol):
+    """A simulated process. Times are monotonic, in seconds."""
+
+    def now(self) -> float: ...
+    def call_at(self, when: float, step: Callable[[], None]) -> None:
+        """Run a step at ``when``, or soon if that is past. Process exit cancels it."""
+
+
+class ClientNetwork(Protocol):
+    """The part of `SimulatedCluster` that clients connect through."""
+
+    network: Network
+    clients: dict[str, Callable[[str, list[bytes]], None]]
+
+    @property
+    def peers(self) -> Mapping[str, Any]: ...
+    def new_endpoint(self, process_id: str) -> str: ...
+    def id_of(self, url: str) -> str: ...
+
+
+class SimulatedDriver:
+    """A `SessionDriver` for a process on the machine of the peer ``host_id``."""
+
+    def __init__(
+        self, cluster: ClientNetwork, process: Scheduler, host_id: str, session: ClientSession, random: Random
+    ) -> None:
+        self.now = process.now
+        self._process = process
+        self._cluster = cluster
+        self._random = random
+        self._session = session
+        # The endpoints of the main connection, and of the connection that polls the other peers.
+        self._name, self._poll_name = cluster.new_endpoint(host_id), cluster.new_endpoint(host_id)
+        cluster.clients[self._name] = lambda _, frames: self.post(partial(self._receive, self._link, frames))
+        cluster.clients[self._poll_name] = lambda _, frames: self.post(partial(self._receive_poll_reply, frames))
+        self._commands: list[Command] = []
+        self._link = self._poll_count = 0
+        self._target = ""
+        self._step_at = math.inf
+        self._is_closed = False
+
+    def call(self, command: Command) -> None:
+        """See `Driver.call`."""
+        if self._is_closed:
+            raise ClosedError("the client is closed")
+        self.post(command)
+
+    def post(self, command: Command) -> None:
+        """See `Driver.post`."""
+        if not self._commands:
+            self._process.call_at(self.now() + self._random.choice(WAKE_UP_SECONDS), self._step)
+        self._commands.append(command)
+
+    def close(self) -> None:
+        """See `Driver.close`."""
+        self._is_closed = True
+        self._session.close()
+
+    def _receive(self, link: int, frames: list[bytes], now: float) -> None:
+        if link == self._session.link:
+            self._session.receive(frames, now)
+
+    def _receive_poll_reply(self, frames: list[bytes], now: float) -> None:
+        if self._session.poll_urls:
+            self._session.receive_poll_reply(frames, now)
+
+    def _on_refused(self, link: int, now: float) -> None:
+        if link == self._session.link:
+            self._session.on_connection_failure(now)
+
+    def _step(self) -> None:
+        """Run the commands and the session's timers, and flush its outgoing messages."""
+        session, cluster, now = self._session, self._cluster, self.now()
+        commands, self._commands = self._commands, []
+        for command in commands:
+            command(now)
+        session.tick(now)
+        if self._link != session.link:
+            self._link = session.link
+            if self._target:
+                cluster.network.close(self._name, self._target)
+            self._target = "" if session.url is None else cluster.id_of(session.url)
+            if self._target and cluster.peers[self._target].engine is None:
+                self._process.call_at(now + 0.002, partial(self.post, partial(self._on_refused, self._link)))
+        while self._target and (frames := session.next_frames()) is not None:
+            cluster.network.send(self._name, self._target, [*frames])
+            session.mark_sent()
+        if session.poll_urls and (poll := session.take_poll()) is not None:
+            self._poll_count += 1
+            url = session.poll_urls[self._poll_count % len(session.poll_urls)]
+            cluster.network.send(self._poll_name, cluster.id_of(url), poll)
+        if (when := session.next_time()) is not None and when < self._step_at:
+            self._step_at = when
+            self._process.call_at(when, partial(self._on_timer, when))
+
+    def _on_timer(self, when: float) -> None:
+        if self._step_at == when:
+            self._step_at = math.inf
+            self._step()
+
+
+class SimulatedConnection:
+    """The part of `InternalClient` that the local updates of a peer use."""
+
+    def __init__(self, session: ClientSession, driver: SimulatedDriver) -> None:
+        self._session = session
+        self._driver = driver
+
+    def submit_update(self, data: bytes, *, request_id: bytes, timeout: float | None = None) -> Future[int]:
+        """See `ZmqRaftClient.submit_update`."""
+        return self._start(UpdateRequest(self._session.secret, request_id, bytes(data)), timeout)
+
+    def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
+        """See `ZmqRaftClient.submit_read_index`."""
+        return self._start(ReadIndexRequest(), timeout)
+
+    def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
+        """See `InternalClient.follow`."""
+        self._driver.call(partial(self._session.follow, leader_id, peers))
+
+    def _start(self, request: Request, timeout: float | None) -> Future[int]:
+        future: Future[int] = Future()
+        request.sink, request.deadline = future, math.inf if timeout is None else self._driver.now() + timeout
+        self._driver.call(partial(self._session.start, request))
+        return future
