@@ -37,6 +37,7 @@ from zmqraft.errors import (
 
 if TYPE_CHECKING:
     from zmqraft.replicated import (
+        Change,
         Client,
         KeyValue,
         ObjectLimits,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
         Replicated,
         Table,
         Timer,
+        Watch,
         command,
         query,
         unknown_fields,
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AccessDeniedError",
+    "Change",
     "Client",
     "ClosedError",
     "CommandError",
@@ -78,6 +81,7 @@ __all__ = [
     "StorageError",
     "Table",
     "Timer",
+    "Watch",
     "ZmqRaftError",
     "command",
     "query",

@@ -41,6 +41,12 @@ class _AsyncCaller(CallerBase):
         channel.driver.call(partial(channel.session.submit, call))
         return future
 
+    def _submit(self, call: Call) -> None:
+        if asyncio._get_running_loop() is (loop := cast(LoopDriver, self._channel.driver).loop):
+            super()._submit(call)
+        else:
+            loop.call_soon_threadsafe(super()._submit, call)
+
     def _new_signal(self) -> LoopSignal:
         return LoopSignal(asyncio.get_running_loop())
 

@@ -17,23 +17,25 @@ from zmqraft.cli.options import (
     encoding_option,
     json_option,
     peer_options,
-    request_id_option,
 )
 from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
-from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
-from zmqraft.protocol.url import urls_with_keys
-from zmqraft.replicated import Client, KeyValue, Observer
+from zmqraft.replicated import Client, KeyValue
 from zmqraft.server.config.settings import Settings
 
 _STATUS_NO_MATCH = 1
+#: The number of keys that ``scan`` reads at once. Their values must fit in one result.
+_PAGE_LENGTH = 100
 
 _revision_option = click.option(
     "--revision",
     type=click.IntRange(min=0),
     metavar="N",
     help="Only if KEY has this revision (see get --json). 0 requires that it does not exist.",
+)
+_idempotency_key_option = click.option(
+    "--idempotency-key", metavar="TEXT", help="Retries with the same TEXT are applied at most once."
 )
 
 
@@ -79,7 +81,7 @@ def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
 
 
 @kv.command()
-@request_id_option
+@_idempotency_key_option
 @_revision_option
 @click.option(
     "--ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Delete KEY after this time."
@@ -91,7 +93,7 @@ def put(
     cluster: ClusterAddress,
     key: str,
     value: str | None,
-    request_id: bytes | None,
+    idempotency_key: str | None,
     revision: int | None,
     ttl: float | None,
 ) -> int:
@@ -100,7 +102,7 @@ def put(
     Prints the new revision. Exits with 1 if --revision does not match.
     """
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
-    with _client(cluster, request_id) as client:
+    with _client(cluster, idempotency_key) as client:
         changed = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
     if not changed:
         return _STATUS_NO_MATCH
@@ -109,16 +111,21 @@ def put(
 
 
 @kv.command()
-@request_id_option
+@_idempotency_key_option
 @_revision_option
+@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY, up to 10,000, atomically.")
 @click.argument("key")
 @cluster_options
-def delete(cluster: ClusterAddress, key: str, request_id: bytes | None, revision: int | None) -> int:
+def delete(cluster: ClusterAddress, key: str, idempotency_key: str | None, revision: int | None, prefix: bool) -> int:
     """Delete KEY.
 
     Exits with 1 if KEY does not exist or --revision does not match.
     """
-    with _client(cluster, request_id) as client:
+    if prefix and revision is not None:
+        raise click.UsageError("--revision applies to one key, so it cannot be used with --prefix")
+    with _client(cluster, idempotency_key) as client:
+        if prefix:
+            return 0 if client.apply(KeyValue.delete_prefix, key) else _STATUS_NO_MATCH
         return 0 if client.apply(KeyValue.delete, key, revision=revision) else _STATUS_NO_MATCH
 
 
@@ -132,14 +139,16 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> 
 
     Lines are sorted by key and tab-separated.
     """
-    with _client(cluster) as client:
-        items = client.query(KeyValue.items, prefix)
     output = Output()
-    for key, value in sorted(items.items()):
-        if as_json:
-            output.json({"key": key, **encode_data(_as_bytes(value), encoding)})
-        else:
-            output.line(key.encode() + b"\t" + _as_bytes(value))
+    start: str | None = ""
+    with _client(cluster) as client:
+        while start is not None:
+            items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=_PAGE_LENGTH)
+            for key, value, revision in items:
+                if as_json:
+                    output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value), encoding)})
+                else:
+                    output.line(key.encode() + b"\t" + _as_bytes(value))
 
 
 @kv.command()
@@ -151,22 +160,19 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> 
 def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool, encoding: str) -> None:
     """List the keys that start with PREFIX, then stream changes.
 
-    Each line has the revision, key and value, separated by tabs. A deletion has no value. Rapid changes to one key may
-    be coalesced.
+    Each line has the revision, key and value, separated by tabs. A deletion has no value. No change is skipped: if the
+    reader falls behind the retained history, the command fails.
     """
+    output = Output()
     with _client(cluster) as client:
-        client.query(KeyValue.get, "")  # times out if the cluster is not a key-value store
-    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as members:
-        peers = urls_with_keys(members.request_config().peers, cluster.configured_urls)
-    output, store = Output(), KeyValue()
-    with Observer(peers, store, **cluster.credentials) as observer:
-        for number, change in enumerate(store.watch(observer, prefix), 1):
+        client.query(KeyValue.get, "")  # unlike the watch, this times out if the cluster is unreachable
+        for number, change in enumerate(KeyValue.watch(client, prefix), 1):
             value = None if change.value is None else _as_bytes(change.value)
             if as_json:
-                record = {"key": change.key, "revision": change.revision}
+                record = {"key": change.key, "revision": change.mod_revision}
                 output.json({**record, **({"deleted": True} if value is None else encode_data(value, encoding))})
             else:
-                fields = [b"%d" % change.revision, change.key.encode(), *([] if value is None else [value])]
+                fields = [b"%d" % change.mod_revision, change.key.encode(), *([] if value is None else [value])]
                 output.line(b"\t".join(fields))
             output.flush()
             if number == count:
@@ -174,14 +180,14 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
 
 
 @contextlib.contextmanager
-def _client(cluster: ClusterAddress, request_id: bytes | None = None) -> Iterator[Client]:
+def _client(cluster: ClusterAddress, idempotency_key: str | None = None) -> Iterator[Client]:
     """Connect to the store, and translate its exceptions into command errors."""
     try:
         with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
-            yield client.options(request_id=request_id)
+            yield client.options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
-        advice = f"retry it safely with --request-id {error.request_id.hex()}"
-        raise RequestTimeoutError(f"the write may still take effect; {advice}") from error
+        advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"
+        raise RequestTimeoutError(f"the write may still take effect; {advice} --idempotency-key") from error
     except ZmqRaftError:
         raise
     except ValueError as error:

@@ -13,8 +13,10 @@ from zmqraft.replicated.recipes.key_value import KeyValue
 from zmqraft.replicated.store.codec import unknown_fields
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+from zmqraft.replicated.watch import Change, Watch
 
 __all__ = [
+    "Change",
     "Client",
     "KeyValue",
     "ObjectLimits",
@@ -24,6 +26,7 @@ __all__ = [
     "Replicated",
     "Table",
     "Timer",
+    "Watch",
     "command",
     "query",
     "unknown_fields",

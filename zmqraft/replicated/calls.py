@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, Self
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
-from zmqraft.errors import shown
+from zmqraft.errors import ClosedError, shown
 from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_result
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import Call, CallSession, Kind
@@ -130,6 +130,13 @@ class CallerBase(ABC):
     @abstractmethod
     def _new_signal(self) -> Signal:
         """Return a signal that the caller can wait for, and any thread can set."""
+
+    def _submit(self, call: Call) -> None:
+        """Submit a call that has a sink, without waiting for it."""
+        try:
+            self._channel.driver.call(partial(self._channel.session.submit, call))
+        except ClosedError as error:
+            call.sink.set_exception(error)
 
     def _request(self, kind: Kind, name: str, arguments: bytes, key: bytes | None = None) -> Awaitable[Any]:
         channel = self._channel

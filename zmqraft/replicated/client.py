@@ -15,7 +15,8 @@ from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
-from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method
+from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated
+from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -73,6 +74,35 @@ class ClientBase(CallerBase):
         other = super().options(timeout=timeout, idempotency_key=idempotency_key, tracer=tracer)
         other._object = object or self._object
         return other
+
+    def watch(
+        self,
+        target: type[Replicated],
+        attribute: str,
+        *,
+        prefix: str | bytes | tuple[Any, ...] | None = None,
+        start: Any = None,
+        stop: Any = None,
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> Watch[Any, Any]:
+        """Iterate over the current contents of a `Table`, and then over every change.
+
+        ``target`` is the class of the object: ``client.watch(BoxOffice, "seats")``. Otherwise, the arguments and
+        guarantees are those of `Peer.watch`.
+
+        Returns:
+            An iterator for ``for``, or with asyncio, for ``async for``.
+
+        Raises:
+            TypeError: The target is not a class, or a key has an unsupported type.
+            ValueError: Another argument is invalid.
+        """
+        if not (isinstance(target, type) and issubclass(target, Replicated)):
+            raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
+        space = f"{self._object or target.__name__}.{attribute}"
+        selection = Selection(space, self._codec_of(target), *key_bounds(prefix, start, stop), False)
+        return open_watch(self, selection, revision, timeout)
 
     def _codec_of(self, owner: type[Any]) -> Codec:
         if owner not in self._codecs:

@@ -28,9 +28,11 @@ from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
 from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, source_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
+from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.settings import BroadcastSettings, CompactSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.local_updates import PrivateContext
@@ -243,6 +245,48 @@ class PeerBase(CallerBase):
         """
         self._channel.check_process()
         return self._channel.view.reading()
+
+    def watch(
+        self,
+        target: Replicated,
+        attribute: str,
+        *,
+        prefix: str | bytes | tuple[Any, ...] | None = None,
+        start: Any = None,
+        stop: Any = None,
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> Watch[Any, Any]:
+        """Iterate over the current contents of a `Table` in key order, and then over every change in commit order.
+
+        The watch continues across reconnects and leader changes. It never skips a change: if it cannot continue, it
+        raises `~zmqraft.errors.HistoryLostError`. When it yields a change, the local objects already reflect it::
+
+            for change in peer.watch(office, "seats", prefix="A"):
+                print(change.key, "is free" if change.is_deleted else change.value)
+
+        Args:
+            target: One of this peer's objects.
+            attribute: The name of one of its tables.
+            prefix: Watch only the keys with this prefix, as in `Table.prefix`.
+            start: Instead, watch only the keys from this one on, as in `Table.range`.
+            stop: Watch only the keys before this one.
+            revision: Skip the current contents, and resume after this revision, such as a `Change.revision`.
+            timeout: The longest wait for each change in seconds, or None for no limit.
+
+        Returns:
+            An iterator for ``for``, or with asyncio, for ``async for``.
+
+        Raises:
+            TypeError: The attribute is not a table, or a key has an unsupported type.
+            ValueError: Another argument is invalid.
+        """
+        path = self._path_of(target)
+        definition = self._node.catalog.definitions[path.partition(".")[0]]
+        if not isinstance(attribute, str) or not isinstance(getattr(target, attribute, None), Table):
+            raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
+        selection = Selection(f"{path}.{attribute}", definition.codec, *key_bounds(prefix, start, stop), True)
+        return open_watch(self, selection, revision, timeout)
 
     def _path_of(self, target: object) -> str:
         if not isinstance(target, Replicated) or source_of(target) is not self._channel.view:

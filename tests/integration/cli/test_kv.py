@@ -12,7 +12,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import SECRET, running_cluster
 from support.process import ZMQRAFT, Process, running_peer
-from zmqraft import Client, Replicated, new_request_id
+from zmqraft import Client, KeyValue, Replicated
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.offline import load_class
 
@@ -48,8 +48,7 @@ def test_put_get_delete(kv: Commands) -> None:
     revision = int(kv("put", "key", "value"))
     assert kv("get", "key") == b"value\n"
     assert json.loads(kv("get", "--json", "key")) == {"key": "key", "revision": revision, "data": "value"}
-    request_id = new_request_id().hex()
-    revisions = {kv("put", "--request-id", request_id, "key", input=b"from\0a pipe\n") for _ in range(2)}
+    revisions = {kv("put", "--idempotency-key", "once", "key", input=b"from\0a pipe\n") for _ in range(2)}
     assert len(revisions) == 1
     assert kv("get", "key") == b"from\0a pipe\n"
     kv("put", "key", input=b"\xff")
@@ -85,13 +84,22 @@ def test_scan_and_watch(kv: Commands, config: Path) -> None:
         assert expired == {"key": "scan/a", "revision": expired["revision"], "deleted": True}
 
 
+def test_scans_in_pages_and_deletes_prefix(kv: Commands, config: Path) -> None:
+    values = {f"many/{number:03}": "x" for number in range(250)}
+    with Client([peer.url for peer in load_settings(config, id="1").peers], secret="store") as client:
+        client.apply(KeyValue.update, values)
+    assert kv("scan", "many/").decode().splitlines() == [f"{key}\tx" for key in values]
+    kv("delete", "--prefix", "many/")
+    kv("delete", "--prefix", "many/", status=1)
+
+
 def test_errors_are_one_line(config: Path) -> None:
-    assert_fails_in_one_line(run_command("kv", "put", "-c", config, "--request-id", "x", "k", "v"), "--request-id")
+    assert_fails_in_one_line(run_command("kv", "delete", "-c", config, "--prefix", "--revision", "1", "k"), "--prefix")
     assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "127.0.0.1:1")
     assert_fails_in_one_line(run_command("kv", "run", "-c", "/nowhere.yaml"), "/nowhere.yaml")
     assert_fails_in_one_line(run_command("kv", "get", "-c", config, "\udcff"), "argument 'key'")
     large = run_command("kv", "put", "-c", config, "key", input=bytes(9_000_000))
-    assert_fails_in_one_line(large, "at most 8388608 are allowed")
+    assert_fails_in_one_line(large, "the limit is 8388608")
 
 
 def test_cluster_without_store_times_out(tmp_path: Path) -> None:

@@ -156,7 +156,7 @@ class Leader:
         elif isinstance(operation, ReadTable):
             self._read(request, lambda: self._in_background(request, _read_table(self._state, operation)))
         elif isinstance(operation, Watch):
-            watch = partial(self._watches.add, request, operation, self._services.now() + POLL_TIMEOUT)
+            watch = partial(self._watches.add, request, operation, self._services.now() + POLL_TIMEOUT * operation.wait)
             if self._watches.is_ahead(operation):
                 self._read(request, watch)
             else:

@@ -127,6 +127,8 @@ class Watch(NamedTuple):
     revision: int
     #: The position of the response that had ``revision``. It saves a search, and reveals a history that was replaced.
     position: Position | None = None
+    #: Whether to wait if there are no changes yet.
+    wait: bool = True
 
 
 Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch
@@ -170,12 +172,12 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                 return ReadEntries(index, entry_id)
             case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
                 return ReadTable(space, start, stop)
-            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen) if revision >= 0:
+            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(wait)):
                 match seen:
-                    case None:
-                        return Watch(space, start, stop, revision)
-                    case (bytes(origin), int(term), int(index)) if index >= 0:
-                        return Watch(space, start, stop, revision, Position(origin, term, index))
+                    case None if revision >= 0:
+                        return Watch(space, start, stop, revision, None, wait)
+                    case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
+                        return Watch(space, start, stop, revision, Position(origin, term, index), wait)
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:

@@ -20,7 +20,7 @@ from collections.abc import (
 )
 from typing import Any, Final, Protocol, Self, TypeVar, cast, overload
 
-from zmqraft.replicated.store.keys import decode_key, encode_key, lookup_key, prefix_range
+from zmqraft.replicated.store.keys import decode_key, encode_key, key_range, lookup_key, prefix_range
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED, Space
 
 _K = TypeVar("_K")
@@ -241,8 +241,7 @@ class Table(MutableMapping[_K, _V]):
         Returns:
             An iterator of ``(key, value)`` pairs.
         """
-        first, last = (None if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
-        return self._items.range(first, last, reverse)
+        return self._items.range(*key_range(start, stop), reverse)
 
     def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.

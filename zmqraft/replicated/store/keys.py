@@ -128,6 +128,12 @@ def lookup_key(key: object) -> bytes | None:
         return None
 
 
+def key_range(start: object, stop: object) -> tuple[bytes | None, bytes | None]:
+    """Encode the bounds of a range, where None is no bound. Raises the errors of `encode_key`."""
+    first, last = (None if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
+    return first, last
+
+
 def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> tuple[bytes, bytes]:
     """Return the bounds ``start <= encoded < stop`` of all keys that start with a prefix.
 

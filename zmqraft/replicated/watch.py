@@ -1,0 +1,241 @@
+"""`Watch`, the stream of a table's contents and changes, for every kind of caller.
+
+A watch is a cursor in the caller's process. The cluster keeps nothing for it between two requests, so any leader can
+continue it, and a slow reader only costs the page that it holds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
+
+from zmqraft.client.arguments import deadline_after
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.waiting import run
+from zmqraft.errors import CommandError, HistoryLostError, RequestTimeoutError, shown
+from zmqraft.replicated.calls import BlockingCaller, CallerBase
+from zmqraft.replicated.node import messages
+from zmqraft.replicated.node.messages import Operation, Position, ReadTable, RecordChange, Response
+from zmqraft.replicated.node.requests import Call
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
+from zmqraft.replicated.store.transaction import decode_at
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+_W = TypeVar("_W")
+
+#: Seconds after which a request is replaced, so that one whose watch was abandoned does not stay forever.
+_REQUEST_TIMEOUT: Final = 10.0
+#: Seconds between requests for a table that the leader has not stored yet.
+_RETRY_DELAY: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Change(Generic[_K, _V]):
+    """An item of a table's current contents, or a later change of one.
+
+    Attributes:
+        key: The key.
+        value: The new value, or None if the key was deleted.
+        revision: Where to resume after this change: all changes up to this revision have now been delivered. It is 0
+            until the last item of the current contents, and an earlier revision until the last change of a
+            transaction. So a watch that resumes from it may repeat changes, but never skips one.
+        mod_revision: The revision of the transaction that made the change. For the current contents, this is the
+            revision at which they were read, unless the table records that of each key, as `KeyValue` does.
+        is_deleted: Whether the key was deleted.
+    """
+
+    key: _K
+    value: _V | None
+    revision: int
+    mod_revision: int
+    is_deleted: bool = False
+
+
+class Selection(NamedTuple):
+    """The keys ``start <= key < stop`` of a table, in their encoded form."""
+
+    space: str
+    codec: Codec
+    start: bytes
+    stop: bytes | None
+    #: Whether the table is known to exist in this code, so that a leader without it just has older code.
+    is_declared: bool
+
+
+def key_bounds(prefix: Any, start: Any, stop: Any) -> tuple[bytes, bytes | None]:
+    """Encode the arguments that select the keys of a watch. Raises TypeError or ValueError."""
+    if prefix is None:
+        first, last = key_range(start, stop)
+        return first or b"", last
+    if start is not None or stop is not None:
+        raise ValueError("pass either prefix, or start and stop")
+    return prefix_range(prefix)
+
+
+class _Cursor:
+    """Fetches the changes of a selection. An interrupted `read` loses nothing, because its request stays in flight.
+
+    The contents come in pages, each from the latest revision. Before a page is delivered, the keys of the earlier pages
+    are brought up to its revision. So the contents end at one revision, although no leader keeps an old one for them.
+    """
+
+    def __init__(self, caller: CallerBase, selection: Selection, revision: int, timeout: float) -> None:
+        self.caller = caller
+        #: The revision from which a new watch would continue this one.
+        self.resume_revision = revision
+        self._selection = selection
+        self._timeout = timeout
+        # The keys before ``_rest`` have been fetched up to ``_revision``. None stands for all keys.
+        self._revision = revision
+        self._position: Position | None = None
+        self._rest: bytes | None = selection.start
+        self._is_resuming = revision > 0
+        # The next page of the contents, until the earlier pages have caught up with it.
+        self._page: Response | None = None
+        self._changes: deque[RecordChange] = deque()
+        self._request: tuple[Future[Response], Signal] | None = None
+        self._is_reading = False
+
+    async def read(self) -> Change[Any, Any]:
+        channel, (space, codec, *_) = self.caller._channel, self._selection
+        channel.check()
+        if self._is_reading:
+            raise RuntimeError(f"only one task or thread at a time can read a watch of {space}")
+        self._is_reading = True
+        try:
+            deadline = channel.driver.now() + self._timeout
+            while not self._changes:
+                await self._fetch(deadline)
+                if not self._changes and self._rest is None:
+                    self.resume_revision = self._revision
+                if not self._changes and channel.driver.now() >= deadline:
+                    raise self._timeout_error()
+        finally:
+            self._is_reading = False
+        mod_revision, key, record = self._changes[0]
+        # A change that cannot be decoded stays in place, because it must not be skipped.
+        value = None if record is None else decode_at(codec.decode, record, space, key)
+        self._changes.popleft()
+        if self._rest is None and not (self._changes and self._changes[0][0] == mod_revision):
+            self.resume_revision = mod_revision
+        return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
+
+    async def _fetch(self, deadline: float) -> None:
+        space, _, start, stop, _ = self._selection
+        if self._rest is None:
+            watch = messages.Watch(space, start, stop, self._revision, self._position)
+            _, (self._revision, changes), self._position = await self._send(watch, deadline)
+            self._changes.extend(changes)
+        elif (page := self._page) is None:
+            await self._fetch_page(self._rest, deadline)
+        elif self._position not in (None, page.position):
+            watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False)
+            _, (self._revision, changes), position = await self._send(watch, deadline)
+            # The later changes are fetched again, together with those of the page.
+            self._changes.extend(change for change in changes if change[0] <= page.value[0])
+            self._position = min(position, page.position)
+        else:
+            _, (self._revision, items, self._rest), self._position = page
+            self._changes.extend((self._revision, key, record) for key, record in items)
+            self._page = None
+
+    async def _fetch_page(self, start: bytes, deadline: float) -> None:
+        space, _, first, stop, is_declared = self._selection
+        # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
+        page = await self._send(ReadTable(space, start, start if self._is_resuming else stop), deadline)
+        if page.value is None:
+            if start != first:
+                raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
+            if not is_declared:
+                raise CommandError(f"cannot watch {space}: the cluster has no such Table; check the names")
+            await self.caller._new_signal().wait(min(self.caller._channel.driver.now() + _RETRY_DELAY, deadline))
+        elif self._is_resuming:
+            self._rest = None
+        else:
+            self._page = page
+
+    async def _send(self, operation: Operation, deadline: float) -> Response:
+        """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
+        channel = self.caller._channel
+        while True:
+            future, signal = self._request = self._request or self._start(operation)
+            while not future.done():
+                if not await signal.wait(deadline) and channel.driver.now() >= deadline and not future.done():
+                    raise self._timeout_error()
+            self._request = None
+            if not isinstance(future.exception(), RequestTimeoutError):
+                return future.result()
+
+    def _timeout_error(self) -> RequestTimeoutError:
+        return RequestTimeoutError(f"no change of {self._selection.space} has arrived within {self._timeout:g} s")
+
+    def _start(self, operation: Operation) -> tuple[Future[Response], Signal]:
+        future, signal = Future[Response](), self.caller._new_signal()
+        future.add_done_callback(lambda _: signal.set())
+        call = Call.of(lambda: operation, self.caller._channel.driver.now() + _REQUEST_TIMEOUT)
+        call.sink = future
+        self.caller._submit(call)
+        return future, signal
+
+
+class Watch(Generic[_K, _V]):
+    """An endless iterator over the `Change` objects of a table, as returned by `Peer.watch`.
+
+    Use ``for`` with a blocking peer or client, and ``async for`` with one from `zmqraft.asyncio`. The watch begins when
+    the first change is requested, and needs no closing. After a timeout or a cancellation, it can be iterated further.
+
+    The iteration raises these errors:
+
+    - `~zmqraft.errors.RequestTimeoutError`: No change has arrived within the timeout.
+    - `~zmqraft.errors.HistoryLostError`: The watch cannot continue without skipping changes.
+    - `~zmqraft.errors.CommandError`: The cluster has no such table, or a value cannot be decoded.
+    - `~zmqraft.errors.ClosedError`: The peer or client is closed.
+    """
+
+    def __init__(self, cursor: _Cursor, convert: Callable[[Change[Any, Any]], Change[_K, _V]]) -> None:
+        self._cursor = cursor
+        self._convert = convert
+
+    @property
+    def revision(self) -> int:
+        """Where to resume after the changes so far, or 0 until the current contents are complete.
+
+        Unlike `Change.revision`, it also advances while only other keys change.
+        """
+        return self._cursor.resume_revision
+
+    def map(self, function: Callable[[Change[_K, _V]], Change[_K, _W]]) -> Watch[_K, _W]:
+        """Return a watch to use instead of this one, which passes each change through a function.
+
+        Args:
+            function: Returns the change to yield. An object can use it to hide how it stores its values.
+        """
+        return Watch(self._cursor, lambda change: function(self._convert(change)))
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change[_K, _V]:
+        if not isinstance(self._cursor.caller, BlockingCaller):
+            raise TypeError("this watch belongs to an asyncio peer or client; use `async for`")
+        return self._convert(run(self._cursor.read()))
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change[_K, _V]:
+        if isinstance(self._cursor.caller, BlockingCaller):
+            raise TypeError("this watch belongs to a blocking peer or client; use `for`, or zmqraft.asyncio")
+        return self._convert(await self._cursor.read())
+
+
+def open_watch(caller: CallerBase, selection: Selection, revision: int, timeout: float | None) -> Watch[Any, Any]:
+    """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
+    if type(revision) is not int or not 0 <= revision < 2**63:
+        raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
+    return Watch(_Cursor(caller, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)
