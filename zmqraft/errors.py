@@ -243,7 +243,11 @@ class HistoryLostError(RequestError):
 
 
 class LeaseLostError(ZmqRaftError):
-    """A lock's lease expired before it could be renewed, so another process may hold the lock."""
+    """A lease has ended, or a lock can no longer be relied on, so another process may be about to get it."""
+
+
+class LockTimeoutError(ZmqRaftError, TimeoutError):
+    """Someone else held a lock until the timeout. This is also a built-in `TimeoutError`."""
 
 
 # --- formatting values ----------------------------------------------------------------------------------------------

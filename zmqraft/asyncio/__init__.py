@@ -19,6 +19,7 @@ from zmqraft.asyncio.clients import (
     ZmqRaftPeerSub,
     ZmqRaftSubscriber,
 )
+from zmqraft.asyncio.locks import Lease, Lock
 from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
 from zmqraft.asyncio.replicated import Client, Observer, Peer
 from zmqraft.client.io.streams import EntriesStream, UpdatesStream
@@ -26,6 +27,8 @@ from zmqraft.client.io.streams import EntriesStream, UpdatesStream
 __all__ = [
     "Client",
     "EntriesStream",
+    "Lease",
+    "Lock",
     "Observer",
     "Peer",
     "StateMachineBase",

@@ -11,10 +11,10 @@ from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
+from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.replicated.calls import CallerBase
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.requests import Call, CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
@@ -24,7 +24,7 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
-class _AsyncCaller(CallerBase):
+class _AsyncCaller(Locking):
     """Waits for calls with futures. The session runs in a `LoopDriver`."""
 
     def _send(self, call: Call) -> Awaitable[Any]:

@@ -7,9 +7,11 @@ ready-made objects. The modules at this level are the public API.
 from __future__ import annotations
 
 from zmqraft.replicated.client import Client
+from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.peer import Observer, Peer
 from zmqraft.replicated.recipes.key_value import KeyValue
+from zmqraft.replicated.recipes.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.codec import unknown_fields
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
@@ -19,6 +21,10 @@ __all__ = [
     "Change",
     "Client",
     "KeyValue",
+    "Lease",
+    "Lock",
+    "LockInfo",
+    "LockRequest",
     "ObjectLimits",
     "Observer",
     "Peer",

@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from pathlib import Path
+from random import Random, SystemRandom
 from typing import Any, Final, Protocol, Self
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
@@ -77,6 +78,8 @@ class Channel:
 
     #: Set when the client is created, or the peer is started.
     driver: SessionDriver
+    #: The source of lease ids.
+    random: Random = SystemRandom()
 
     def __init__(self, session: CallSession) -> None:
         self.session = session

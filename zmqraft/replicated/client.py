@@ -10,7 +10,8 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import run
-from zmqraft.replicated.calls import TIMEOUT, BlockingCaller, CallerBase, Channel, Tracer, client_options, value_types
+from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, Tracer, client_options, value_types
+from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
 from zmqraft.replicated.store.catalog import codec_for
@@ -128,7 +129,7 @@ class ClientBase(CallerBase):
         return self._invoke(Kind.QUERY, query, args, kwargs)
 
 
-class Client(ClientBase, BlockingCaller):
+class Client(ClientBase, Locking):
     """A client that calls the commands and queries of replicated objects without holding a replica.
 
     It is thread-safe. Use it as a context manager, or call `close`::

@@ -20,13 +20,15 @@ from zmqraft.client.io.io_thread import IoThread, check_process
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
-from zmqraft.replicated.calls import TIMEOUT, BlockingCaller, CallerBase, Channel, client_options, value_types
+from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, client_options, value_types
+from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route
 from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
 from zmqraft.replicated.node.worker import ThreadWorker
+from zmqraft.replicated.recipes.locks import LOCKS, Locks
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, source_of
@@ -54,7 +56,8 @@ class RealPlatform:
 
     def __init__(self, options: ClientOptions) -> None:
         self.options = options
-        self.random: random.Random = random.Random()
+        # Without a state, which workers that are forked before the start would share.
+        self.random: random.Random = random.SystemRandom()
 
     def start_driver(self, session: CallSession) -> SessionDriver:
         # Otherwise, a busy application thread would delay heartbeats.
@@ -63,8 +66,10 @@ class RealPlatform:
 
 
 def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
-    """Describe the objects of an application. Raises TypeError or ValueError if one cannot be replicated."""
-    return Catalog(named(objects), value_types(types))
+    """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
+    if LOCKS in (by_name := named(objects)):
+        raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
+    return Catalog(by_name | {LOCKS: Locks()}, value_types(types))
 
 
 def _member_config(settings: Settings, limits: ObjectLimits | None) -> NodeConfig:
@@ -91,6 +96,7 @@ class ReplicaChannel(Channel):
     def __init__(self, node: Node, *, is_stepwise: bool) -> None:
         super().__init__(node.new_session())
         self.node = node
+        self.random = node.platform.random
         self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
@@ -344,7 +350,7 @@ class ObserverBase(PeerBase):
         self._attach(Node(config, catalog_of(objects, types), RealPlatform(options)), wait, timeout)
 
 
-class Peer(PeerBase, BlockingCaller):
+class Peer(PeerBase, Locking):
     """A cluster member that replicates Python objects.
 
     Start one peer per machine, each with the same ``peers`` and objects of the same classes. Modify the objects with

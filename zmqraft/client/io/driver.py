@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import sys
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias, cast
@@ -88,6 +90,12 @@ class Driver(ABC):
     @abstractmethod
     def now(self) -> float:
         """Return the session's time, in seconds."""
+
+    def boot_time(self) -> float:
+        """Return a monotonic time in seconds that also advances while the machine is suspended."""
+        # On macOS, CLOCK_MONOTONIC does that, although `time.monotonic` does not.
+        clock = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+        return time.monotonic() if clock is None else time.clock_gettime(clock)
 
     @abstractmethod
     def call(self, command: Command) -> None:

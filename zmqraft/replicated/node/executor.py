@@ -180,6 +180,9 @@ class Executor:
         yield from self._migrate()
         while self.inbox:
             request = self.inbox.popleft()
+            # The request may be newer than the last reading, and a lease must not start before it was requested.
+            times = self._clock.read(self.members, services.now(), services.wall_seconds())
+            self._time_us, self._uptime_us = times or (self._time_us, self._uptime_us)
             self._responses.append((request, *(yield from self._handle(request))))
             if self._size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
                 break

@@ -101,8 +101,9 @@ Routine: TypeAlias = Generator[Call | float, Any, _T]
 class Task:
     """A running `Routine`. Use it only in the session's thread. An exception from the routine ends the session."""
 
-    def __init__(self, session: CallSession, routine: Routine[None]) -> None:
+    def __init__(self, session: CallSession, routine: Routine[None], is_urgent: bool) -> None:
         self._session = session
+        self._is_urgent = is_urgent
         self._routine = routine
         self._is_done = False
 
@@ -135,7 +136,7 @@ class Task:
             return
         if isinstance(step, Call):
             step.sink = self
-            self._session.submit(step)
+            self._session.submit(step, is_urgent=self._is_urgent)
         elif not self._is_done:
             self._session.sleeping[self] = step
 
@@ -207,6 +208,8 @@ class CallSession(ClientSession):
         self.applied: Callable[[], Position] | None = None
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
+        #: Called by `close` with the error. Tasks are not resumed after that.
+        self.on_close: dict[Callable[[Exception], None], None] = {}
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, list[tuple[Call, Any]]]] = deque()
         self._seeds = peers
@@ -223,14 +226,15 @@ class CallSession(ClientSession):
         self._opening: _Rpc | None = None
         self._has_work = False
         self._sweep_at = math.inf
-        self._close_error: Exception = ClosedError("the client is closed")
+        #: The error of the calls after `close`.
+        self.close_error: Exception = ClosedError("the client is closed")
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def submit(self, call: Call, _now: float = 0.0, *, is_urgent: bool = False) -> None:
         """Queue a call for the next `tick`. An urgent one overtakes the calls that are not sent yet."""
         if self.closed:
-            _fail(call, self._close_error)
+            _fail(call, self.close_error)
             return
         queue = self._queues[call.kind]
         (queue.appendleft if is_urgent else queue.append)(call)
@@ -238,9 +242,9 @@ class CallSession(ClientSession):
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
 
-    def spawn(self, routine: Routine[None]) -> Task:
-        """Start a routine in the next `tick`."""
-        task = Task(self, routine)
+    def spawn(self, routine: Routine[None], *, is_urgent: bool = False) -> Task:
+        """Start a routine in the next `tick`. ``is_urgent`` applies to its calls, as in `submit`."""
+        task = Task(self, routine, is_urgent)
         self.sleeping[task] = -math.inf
         return task
 
@@ -297,7 +301,7 @@ class CallSession(ClientSession):
     def close(self, error: Exception | None = None) -> None:
         if self.closed:
             return
-        self.closed, self._close_error = True, error or self._close_error
+        self.closed, self.close_error = True, error or self.close_error
         calls = [call for call, _ in self._pending()]
         for queue in self._queues.values():
             queue.clear()
@@ -305,7 +309,9 @@ class CallSession(ClientSession):
         self._has_work, self._sweep_at = False, math.inf
         super().close(error)
         for call in calls:
-            _fail(call, self._close_error)
+            _fail(call, self.close_error)
+        for callback in [*self.on_close]:
+            callback(self.close_error)
 
     # --- peers --------------------------------------------------------------------------------------------------------
 

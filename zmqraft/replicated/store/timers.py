@@ -139,6 +139,11 @@ def read_lease(leases: Space, lease_id: int) -> LeaseRecord | None:
     return None if data is None else LeaseRecord(*msgpack.unpackb(data))
 
 
+def is_ending(expiry: Space, lease_id: int) -> bool:
+    """Return whether a lease has ended, but `expire_leases` is not done with it. Its id must not be used until then."""
+    return expiry.get(bytes(_SIZE) + lease_id.to_bytes(_SIZE)) is not None
+
+
 def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> None:
     """Grant or renew a lease, or end it if ``lease`` is None."""
     key = lease_id.to_bytes(_SIZE)

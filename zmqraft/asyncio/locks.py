@@ -1,0 +1,130 @@
+"""`Lease` and `Lock` for asyncio, which cancel their block when they are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, Self, TypeVar
+
+from zmqraft.errors import LeaseLostError
+from zmqraft.replicated.locks import TTL, LeaseBase, LockBase, LockingBase
+from zmqraft.replicated.recipes.locks import LockInfo, LockRequest
+
+logger = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+
+class Lease(LeaseBase):
+    """A lease that is renewed in the background during an ``async with`` block. `Peer.lease` returns it.
+
+    It is held until the cluster reports that it has expired, or the peer or client stops. Then the block is cancelled,
+    and raises `~zmqraft.errors.LeaseLostError`.
+    """
+
+    async def __aenter__(self) -> Self:
+        task = asyncio.current_task()
+        assert task is not None
+        await self._enter()
+        self._task, self._cancelling, self._has_cancelled = task, task.cancelling(), False
+        self._guard = asyncio.create_task(self._cancel_when_lost(task), name="zmqraft lease")
+        return self
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._guard.cancel()
+        # As with `asyncio.timeout`, a cancellation from elsewhere must still propagate.
+        is_only_cause = self._has_cancelled and self._task.uncancel() <= self._cancelling
+        await self._exit(None if is_only_cause and isinstance(error, asyncio.CancelledError) else error)
+
+    async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
+        await self._acquired().wait_lost()
+        self._has_cancelled = task.cancel()
+
+
+class Lock(LockBase, Lease):
+    """A distributed lock that is held during an ``async with`` block. `Peer.lock` returns it.
+
+    The block is cancelled before anyone else can get the lock: at the latest, once no renewal has succeeded for 80% of
+    the ttl. It then raises `~zmqraft.errors.LeaseLostError`. Code that blocks the event loop delays both the renewals
+    and the cancellation, so call `check` after it.
+    """
+
+
+class Locking(LockingBase):
+    """The methods for leases and locks of the asyncio `Peer`, `Observer` and `Client`."""
+
+    def lease(self, *, ttl: float = TTL) -> Lease:
+        """Return a context manager for a lease, which ties data to the life of this process.
+
+        For example, to register a service::
+
+            async with peer.lease(ttl=10) as lease:
+                await peer.apply(kv.put, "services/api/1", url, lease=lease.id)
+                await serve()
+
+        The argument and errors are those of `zmqraft.Peer.lease`.
+        """
+        return Lease(self._lease(ttl))
+
+    def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
+        """Return a context manager for a distributed lock.
+
+        Waiters get the lock in FIFO order, and it is not reentrant::
+
+            async with peer.lock("report", timeout=30) as lock:
+                await write_report(fencing_token=lock.token)
+
+        The arguments and errors are those of `zmqraft.Peer.lock`. A cancelled attempt leaves the queue.
+        """
+        return Lock(self._lock(name, ttl, timeout, label))
+
+    async def run_on_one(
+        self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = TTL, label: str | None = None
+    ) -> _T:
+        """Run a coroutine function in only one of the processes that call this, with failover.
+
+        The others wait for the lock ``name``. If this process loses that lock, the function is cancelled, and is called
+        again once the lock is reacquired. If the function returns or raises, the next process gets its turn.
+
+        Args:
+            name: The name of the lock.
+            function: The coroutine function.
+            ttl: Seconds after which another process takes over from a dead one.
+            label: How `locks` shows this process. Defaults to ``host:pid``.
+
+        Returns:
+            The result of ``function``.
+
+        Raises:
+            ClosedError: The peer or client is closed. The function has been cancelled.
+            PeerFailedError: The peer has stopped because of an error. The function has been cancelled.
+            LeaseLostError: The function has raised this about another lease.
+        """
+        while True:
+            lock = self.lock(name, ttl=ttl, label=label)
+            try:
+                async with lock:
+                    return await function()
+            except LeaseLostError as error:
+                # The error may be about another lease that the function uses.
+                if not lock._was_lost:
+                    raise
+                logger.warning("%s; waiting to reacquire it", error)
+
+    async def locks(self, name: str | None = None) -> dict[str, LockInfo]:
+        """Return the holders and waiters of the locks that are held, by name.
+
+        The argument and errors are those of `zmqraft.Peer.locks`.
+        """
+        return await self._locks(name)
+
+    async def break_lock(self, name: str) -> LockRequest | None:
+        """Take a lock away from its holder, whose renewals are refused from now on.
+
+        The argument and errors are those of `zmqraft.Peer.break_lock`.
+
+        Returns:
+            The holder, or None if the lock is free.
+        """
+        return await self._break_lock(name)

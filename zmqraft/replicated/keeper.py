@@ -1,0 +1,307 @@
+"""Acquires, renews and releases one lease, with or without a lock. Sans-I/O.
+
+The requests are routines of the `CallSession`, so they continue while the application is busy or being cancelled. The
+application only waits for signals.
+
+The cluster counts a lease from when it *runs* a renewal, on a clock that is never faster than real time. The holder
+of a lock counts from when it *sent* that renewal, and gives up early. So the holder always knows first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from zmqraft.client.io.driver import Signal
+from zmqraft.errors import (
+    AccessDeniedError,
+    LeaseLostError,
+    LockTimeoutError,
+    RequestTimeoutError,
+    ZmqRaftError,
+)
+from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.node.messages import Watch, decode_result
+from zmqraft.replicated.node.requests import Call, Kind, Routine, Task
+from zmqraft.replicated.recipes.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, Locks
+from zmqraft.replicated.store.catalog import codec_for
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.keys import encode_key
+
+#: Fractions of the ttl since the last successful renewal was sent: when to send the next one, until when a waiter may
+#: enter, and when a holder gives up. The rest is for the holder to stop, and for clocks that run at different rates.
+_RENEW_AT: Final = 0.25
+_ENTER_UNTIL: Final = 0.5
+_GIVE_UP_AT: Final = 0.8
+#: Seconds before a failed request is retried.
+_RETRY_DELAY: Final = 0.05
+#: Seconds between looks at the clock while waiting for a loss. Timers do not count the time of a suspend.
+_CLOCK_CHECK_INTERVAL: Final = 0.1
+#: Seconds for which a release may delay a cancellation or a timeout. It then continues in the background.
+_ABORT_WAIT: Final = 0.5
+
+
+@functools.cache
+def locks_codec() -> Codec:
+    """Return the codec for calls of `Locks`."""
+    return codec_for([Locks], ())
+
+
+class Terms(NamedTuple):
+    """What to acquire. Times are in seconds."""
+
+    ttl: float
+    #: The time limit of each call.
+    call_timeout: float
+    #: The lock, or None for a plain lease.
+    name: str | None = None
+    label: str = ""
+    #: How long to wait for the lock. With 0, there is only one attempt.
+    timeout: float = 0.0
+
+
+async def acquire(channel: Channel, new_signal: Callable[[], Signal], terms: Terms) -> LeaseKeeper:
+    """Return the keeper of a lease that is held. After any exception, the attempt is withdrawn."""
+    channel.check()
+    # A single attempt normally ends with the error of its call, which says more.
+    deadline = channel.driver.now() + (terms.timeout or terms.call_timeout + _ABORT_WAIT)
+    while True:
+        keeper = LeaseKeeper(channel, new_signal, terms)
+        try:
+            await keeper.enter(deadline)
+        except LeaseLostError:
+            # The lease has ended before it was used, so nothing is lost but the place in the queue.
+            keeper.stop()
+        except BaseException as error:
+            await keeper.release(error)
+            raise
+        else:
+            return keeper
+
+
+class LeaseKeeper:
+    """One lease, from the request for it to its release. The public methods are thread-safe."""
+
+    def __init__(self, channel: Channel, new_signal: Callable[[], Signal], terms: Terms) -> None:
+        self.id = channel.random.randrange(1, LEASE_ID_LIMIT)
+        self.terms = terms
+        #: What the cluster has last reported about the request for the lock.
+        self.request: LockRequest | None = None
+        self._session, self._driver = channel.session, channel.driver
+        self._new_signal = new_signal
+        self._signals: dict[Signal, None] = {}
+        # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
+        self._error: BaseException | None = None
+        self._last_failure: ZmqRaftError | None = None
+        # When the last successful renewal was sent, by `SessionDriver.boot_time`, and the revision at which it ran.
+        self._renewed_at = -math.inf
+        self._revision = 0
+        # Whether a request for the lease is in flight, and whether the cluster may have granted it.
+        self._is_opening = self._may_exist = False
+        self._is_acquired = self._is_stopped = self._is_released = False
+        self._tasks: list[Task] = []
+
+    @property
+    def expires_in(self) -> float:
+        """The seconds for which the cluster will at least keep the lease, unless it is released."""
+        return self._renewed_at + self.terms.ttl - self._driver.boot_time()
+
+    def loss(self) -> LeaseLostError | None:
+        """Return why an acquired lease is no longer held, or None if it is."""
+        if self._error is None and self._hold_seconds() <= 0:
+            self._fail(LeaseLostError(f"no renewal has succeeded for {_GIVE_UP_AT * self.terms.ttl:g} s"))
+        if (cause := self._error) is None:
+            return None
+        error = LeaseLostError(f"{self._subject} is no longer held: {cause}")
+        error.__cause__ = self._last_failure if isinstance(cause, LeaseLostError) else cause
+        return error
+
+    async def enter(self, deadline: float) -> None:
+        """Acquire the lease. Raises LeaseLostError if it ends before that."""
+        # In this order, a concurrent `CallSession.close` cannot be missed.
+        self._session.on_close[self._on_close] = None
+        if self._session.closed:
+            self._on_close(self._session.close_error)
+        self._driver.post(self._start)
+        if not await self._wait(lambda: self._is_acquired or self._error is not None, deadline):
+            if self.request is not None and not self.request.is_held:
+                raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
+            cause = self._last_failure or "no leader responded"
+            raise RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
+        if self.loss() is not None:
+            assert self._error is not None
+            raise self._error
+
+    async def wait_lost(self, timeout: float = math.inf) -> bool:
+        """Wait until the lease is no longer held, and return True. Return False after ``timeout`` seconds."""
+        deadline = self._driver.now() + timeout
+        while self.loss() is None:
+            if (now := self._driver.now()) >= deadline:
+                return False
+            seconds = math.inf if self.terms.name is None else min(self._hold_seconds(), _CLOCK_CHECK_INTERVAL)
+            # Rounding must not make the wait empty.
+            await self._wait(lambda: self._error is not None, min(now + seconds + 1e-6, deadline))
+        return True
+
+    def stop(self) -> None:
+        """Stop using the lease, and release it in the background."""
+        self._fail(LeaseLostError("it was released"))
+        self._driver.post(self._stop)
+
+    async def release(self, error: BaseException | None = None) -> None:
+        """Like `stop`, but wait for the release. A failure is not raised, since the lease then expires.
+
+        ``error`` is the exception that the caller is handling, if any.
+        """
+        is_orderly = self._is_acquired and self._error is None and isinstance(error, Exception | None)
+        self.stop()
+        if not isinstance(error, GeneratorExit):
+            seconds = min(self.terms.call_timeout, self.terms.ttl) if is_orderly else _ABORT_WAIT
+            await self._wait(lambda: self._is_released, self._driver.now() + seconds)
+
+    @property
+    def _subject(self) -> str:
+        return f"lease {self.id}" if self.terms.name is None else f"the lock {self.terms.name!r}"
+
+    def _hold_seconds(self) -> float:
+        if self.terms.name is None or not self._is_acquired:
+            return math.inf
+        return self.expires_in - (1 - _GIVE_UP_AT) * self.terms.ttl
+
+    async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
+        signal = self._new_signal()
+        self._signals[signal] = None
+        try:
+            while not condition() and self._driver.now() < deadline:
+                await signal.wait(deadline)
+            return condition()
+        finally:
+            del self._signals[signal]
+
+    def _notify(self) -> None:
+        for signal in [*self._signals]:
+            signal.set()
+
+    def _fail(self, error: BaseException) -> None:
+        self._error = self._error or error
+        self._notify()
+
+    def _on_close(self, error: Exception) -> None:
+        self._fail(error)
+        self._finish()
+
+    def _finish(self) -> None:
+        self._session.on_close.pop(self._on_close, None)
+        self._is_released = True
+        self._notify()
+
+    # --- in the session's thread --------------------------------------------------------------------------------------
+
+    def _start(self, _now: float) -> None:
+        self._is_opening = True
+        self._session.spawn(self._open())
+
+    def _stop(self, _now: float) -> None:
+        self._is_stopped = True
+        for task in self._tasks:
+            task.cancel()
+        # A release that overtook the request for the lease would leave that in place.
+        if not self._is_opening:
+            self._session.spawn(self._release(), is_urgent=True)
+
+    def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
+        codec, deadline = locks_codec(), self._driver.now() + timeout
+        data = codec.encode({"lease": self.id, **arguments})
+        return decode_result(codec, (yield Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)))
+
+    def _open(self) -> Routine[None]:
+        while self._error is None:
+            try:
+                yield from self._request_lease()
+                break
+            except RequestTimeoutError as error:
+                self._last_failure, self._may_exist = error, True
+                if not self.terms.timeout:
+                    self._fail(error)
+            except Exception as error:
+                self._fail(error)
+        self._is_opening = False
+        if self._is_stopped:
+            self._stop(0.0)
+        elif self._error is None:
+            self._tasks.append(self._session.spawn(self._renew(), is_urgent=True))
+            if self.request is not None and not self.request.is_held:
+                self._tasks.append(self._session.spawn(self._await_turn()))
+
+    def _request_lease(self) -> Routine[None]:
+        ttl, call_timeout, name, label, timeout = self.terms
+        sent_at, revision, request = self._driver.boot_time(), 0, None
+        if name is None:
+            yield from self._call("grant", call_timeout, ttl=ttl)
+        else:
+            arguments = {"ttl": ttl, "name": name, "label": label, "wait": timeout > 0}
+            revision, request = yield from self._call("acquire", call_timeout, **arguments)
+            if not revision:
+                raise LockTimeoutError(f"{self._subject} is held by {request.label}")
+        self._may_exist = True
+        self._on_renewed(sent_at, revision, request)
+
+    def _on_renewed(self, sent_at: float, revision: int, request: LockRequest | None) -> None:
+        if self.loss() is None:
+            self._renewed_at, self._revision, self._last_failure = sent_at, revision, None
+            self._on_request(request)
+
+    def _on_request(self, request: LockRequest | None) -> None:
+        # The response to a renewal can be older than a change that the watch has reported.
+        if self.request is None or not self.request.is_held:
+            self.request = request
+        if request is not None and request.is_broken:
+            self._fail(LeaseLostError("an admin has broken the lock"))
+        is_fresh = self.expires_in >= (1 - _ENTER_UNTIL) * self.terms.ttl
+        if not self._is_acquired and (self.request is None or (self.request.is_held and is_fresh)):
+            self._is_acquired = True
+            self._notify()
+
+    def _renew(self) -> Routine[None]:
+        driver, ttl = self._driver, self.terms.ttl
+        while True:
+            yield driver.now() + max(self.expires_in - (1 - _RENEW_AT) * ttl, 0)
+            if self.loss() is not None:
+                return
+            sent_at = driver.boot_time()
+            try:
+                self._on_renewed(sent_at, *(yield from self._call("renew", ttl)))
+            except (LeaseLostError, AccessDeniedError) as error:
+                self._fail(error)
+                return
+            except ZmqRaftError as error:
+                self._last_failure = error
+                yield driver.now() + _RETRY_DELAY
+
+    def _await_turn(self) -> Routine[None]:
+        """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
+        key, codec, renewer = encode_key(self.id), locks_codec(), self._tasks[0]
+        revision, position = self._revision, None
+        while self._error is None and self.request is not None and not self.request.is_held:
+            watch = partial(Watch, f"{LOCKS}.requests", key, key + b"\0", revision, position)
+            try:
+                _, (revision, changes), position = yield Call.of(watch)
+            except ZmqRaftError:
+                renewer.wake()
+                yield self._driver.now() + _RENEW_AT * self.terms.ttl
+                revision, position = self._revision, None
+                continue
+            if changes and (record := changes[-1][2]) is not None:
+                self._on_request(codec.decode(record))
+            if changes and not self._is_acquired:
+                renewer.wake()
+
+    def _release(self) -> Routine[None]:
+        if self._may_exist:
+            with contextlib.suppress(ZmqRaftError):
+                yield from self._call("release", self.terms.ttl)
+        self._finish()

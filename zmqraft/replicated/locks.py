@@ -1,0 +1,231 @@
+"""The blocking `Lease` and `Lock`, and the base classes that they share with their asyncio versions."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, Self, TypeAlias, cast
+
+from zmqraft.client.io.waiting import run
+from zmqraft.errors import shown
+from zmqraft.replicated.calls import BlockingCaller, CallerBase
+from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.node.requests import Kind
+from zmqraft.replicated.recipes.locks import LOCKS, LockInfo, LockRequest, check_text, check_ttl
+
+#: The default duration of a lease, in seconds.
+TTL: Final = 10.0
+
+Acquire: TypeAlias = Callable[[], Coroutine[Any, Any, LeaseKeeper]]
+
+
+class LeaseBase:
+    """Base class of the blocking and asyncio `Lease`."""
+
+    def __init__(self, acquire: Acquire) -> None:
+        self._acquire: Acquire | None = acquire
+        self._keeper: LeaseKeeper | None = None
+        self._was_lost = False
+
+    @property
+    def id(self) -> int:
+        """The id of the lease, for `KeyValue.put` and `Replicated.call_on_lease_end`."""
+        return self._acquired().id
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it has been acquired, and neither lost nor released since. Once lost, it stays lost."""
+        return self._keeper is not None and self._keeper.loss() is None
+
+    def check(self) -> None:
+        """Raise an exception unless it `is_held`. This makes no request.
+
+        Raises:
+            LeaseLostError: It was lost or released. The message says why.
+            RuntimeError: The ``with`` block has not been entered.
+        """
+        if (error := self._acquired().loss()) is not None:
+            raise error
+
+    def _acquired(self) -> LeaseKeeper:
+        if self._keeper is None:
+            raise RuntimeError(f"this {type(self).__name__} is not acquired; use it in a `with` or `async with` block")
+        return self._keeper
+
+    async def _enter(self) -> None:
+        acquire, self._acquire = self._acquire, None
+        if acquire is None:
+            name = type(self).__name__
+            raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each block")
+        self._keeper = await acquire()
+
+    async def _exit(self, error: BaseException | None) -> None:
+        keeper = self._acquired()
+        loss = keeper.loss()
+        self._was_lost = loss is not None
+        await keeper.release(error)
+        if loss is not None and error is None:
+            raise loss
+
+
+class LockBase(LeaseBase):
+    """Base class of the blocking and asyncio `Lock`."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder.
+
+        Send it with each write to an external resource, and let the resource reject tokens below the highest one that
+        it has seen. That also stops a holder that was paused between checking the lock and writing.
+        """
+        return cast(LockRequest, self._acquired().request).token
+
+
+class Lease(LeaseBase):
+    """A lease that is renewed in the background during a ``with`` block. `Peer.lease` returns it.
+
+    It is held until the cluster reports that it has expired, or the peer or client stops. The block is not interrupted
+    then, so use `is_held`, `check` or `wait_lost`. If the lease was lost, leaving the block raises
+    `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
+    """
+
+    def __enter__(self) -> Self:
+        run(self._enter())
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        run(self._exit(error))
+
+    def wait_lost(self, timeout: float | None = None) -> bool:
+        """Block until it is no longer held. Use this instead of `time.sleep`, or in a thread that stops the work.
+
+        Args:
+            timeout: The time limit in seconds, or None for no limit.
+
+        Returns:
+            True if it was lost or released, and False if it is still held after the timeout.
+        """
+        return run(self._acquired().wait_lost(math.inf if timeout is None else timeout))
+
+
+class Lock(LockBase, Lease):
+    """A distributed lock that is held during a ``with`` block. `Peer.lock` returns it.
+
+    `is_held` turns False before anyone else can get the lock: at the latest, once no renewal has succeeded for 80% of
+    the ttl. The block is not interrupted then, so call `check` before each step. If the lock was lost, leaving the
+    block raises `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
+    """
+
+
+class LockingBase(CallerBase):
+    """What the blocking and asyncio methods for leases and locks share. They ignore the idempotency key."""
+
+    def _lease(self, ttl: float) -> Acquire:
+        check_ttl(ttl)
+        return partial(acquire, self._channel, self._new_signal, Terms(float(ttl), self._timeout))
+
+    def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> Acquire:
+        label = f"{socket.gethostname()}:{os.getpid()}" if label is None else label
+        check_text("name", name)
+        check_text("label", label)
+        check_ttl(ttl)
+        seconds: object = math.inf if timeout is None else timeout
+        if not isinstance(seconds, (int, float)) or not seconds >= 0:
+            raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
+        terms = Terms(float(ttl), self._timeout, str(name), str(label), seconds)
+        return partial(acquire, self._channel, self._new_signal, terms)
+
+    async def _locks(self, name: str | None) -> dict[str, LockInfo]:
+        if name is not None:
+            check_text("name", name)
+        return cast("dict[str, LockInfo]", await self._call_locks(Kind.QUERY, "describe", name))
+
+    async def _break_lock(self, name: str) -> LockRequest | None:
+        check_text("name", name)
+        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name))
+
+    async def _call_locks(self, kind: Kind, method: str, name: str | None) -> Any:
+        codec = locks_codec()
+        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", codec.encode({"name": name})))
+
+
+class Locking(LockingBase, BlockingCaller):
+    """The methods for leases and locks of the blocking `Peer`, `Observer` and `Client`."""
+
+    def lease(self, *, ttl: float = TTL) -> Lease:
+        """Return a context manager for a lease, which ties data to the life of this process.
+
+        For example, to register a service::
+
+            with peer.lease(ttl=10) as lease:
+                peer.apply(kv.put, "services/api/1", url, lease=lease.id)
+                serve()
+
+        The lease ends with the block, or ``ttl`` seconds after its last renewal. Time without a leader does not count.
+        Entering the block can raise the same errors as ``apply``.
+
+        Args:
+            ttl: The duration of the lease in seconds, at least 0.1. It is renewed four times per ``ttl``.
+
+        Raises:
+            ValueError: ``ttl`` is invalid.
+        """
+        return Lease(self._lease(ttl))
+
+    def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
+        """Return a context manager for a distributed lock.
+
+        Waiters get the lock in FIFO order, and it is not reentrant::
+
+            with peer.lock("report", timeout=30) as lock:
+                for page in pages:
+                    lock.check()
+                    write(page, fencing_token=lock.token)
+
+        Entering the block raises a `TimeoutError` after ``timeout``: a `~zmqraft.errors.LockTimeoutError` if someone
+        else has the lock, or a `~zmqraft.errors.RequestTimeoutError` if the cluster is unavailable. It can also raise
+        the other errors of ``apply``.
+
+        Args:
+            name: The name of the lock.
+            ttl: Seconds after which the lock of a dead holder is released, at least 0.1. A live holder keeps it through
+                an outage of about half this time.
+            timeout: Seconds to wait for the lock, 0 to try once, or None for no limit.
+            label: How `locks` shows this caller. Defaults to ``host:pid``.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return Lock(self._lock(name, ttl, timeout, label))
+
+    def locks(self, name: str | None = None) -> dict[str, LockInfo]:
+        """Return the holders and waiters of the locks that are held, by name. The read is linearizable.
+
+        Args:
+            name: The only lock to include, or None for all.
+
+        Raises:
+            RequestTimeoutError: No leader responded within the timeout.
+        """
+        return run(self._locks(name))
+
+    def break_lock(self, name: str) -> LockRequest | None:
+        """Take a lock away from its holder, whose renewals are refused from now on.
+
+        The next waiter gets the lock once the holder has released it or its lease has expired, so there are never two
+        holders. This can raise the same errors as ``apply``.
+
+        Args:
+            name: The name of the lock.
+
+        Returns:
+            The holder, or None if the lock is free.
+
+        Raises:
+            AccessDeniedError: The caller's key lacks the role ``admin``.
+        """
+        return run(self._break_lock(name))

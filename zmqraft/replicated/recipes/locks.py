@@ -1,0 +1,188 @@
+"""The cluster's side of leases and locks: an object that every peer hosts.
+
+Each attempt to acquire a lock has a lease of its own, whose id the caller chooses. So the caller can withdraw an
+attempt by releasing that lease, even if it never learned the outcome.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import groupby
+from typing import Final, cast
+
+from zmqraft.errors import AccessDeniedError, LeaseLostError, shown
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.collections import Table
+from zmqraft.replicated.store.objects import Replicated, command, query, source_of
+from zmqraft.replicated.store.transaction import Transaction
+
+#: The name of the `Locks` object.
+LOCKS: Final = "_locks"
+#: Lease ids are positive, and below this limit so that they are exact in JSON.
+LEASE_ID_LIMIT: Final = 2**53
+
+_TTL_MIN, _TTL_MAX = 0.1, 365 * 86400
+_TEXT_LENGTH_MAX: Final = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class LockRequest:
+    """The holder of a lock, or a waiter.
+
+    Attributes:
+        name: The name of the lock.
+        token: The fencing token. Waiters get the lock in the order of their tokens.
+        label: The label that was passed to `Peer.lock`. By default, that is ``host:pid``.
+        key_name: The name of the caller's key, or an empty string in a cluster without keys.
+        ttl: The duration of the lease, in seconds.
+        since: The cluster time at which the holder got the lock, or the waiter began to wait.
+        is_held: Whether this is the holder.
+        is_broken: Whether an admin has broken the lock, so that the holder can no longer renew it.
+    """
+
+    name: str
+    token: int
+    label: str
+    key_name: str
+    ttl: float
+    since: datetime
+    is_held: bool = False
+    is_broken: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """A lock that is held, as returned by `Peer.locks`.
+
+    Attributes:
+        holder: The current holder.
+        waiters: The waiters, in the order in which they will get the lock.
+    """
+
+    holder: LockRequest
+    waiters: tuple[LockRequest, ...]
+
+
+def check_ttl(ttl: object) -> None:
+    """Raise ValueError unless this is a valid duration of a lease."""
+    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not _TTL_MIN <= ttl <= _TTL_MAX:
+        raise ValueError(f"ttl must be a number of seconds from {_TTL_MIN} to {_TTL_MAX}, not {shown(ttl)}")
+
+
+def check_text(what: str, text: object) -> None:
+    """Raise ValueError unless this is a valid name or label of a lock."""
+    if not isinstance(text, str) or not 0 < len(text) <= _TEXT_LENGTH_MAX or not text.isprintable():
+        raise ValueError(f"a lock's {what} must be 1 to {_TEXT_LENGTH_MAX} printable characters, not {shown(text)}")
+
+
+class Locks(Replicated):
+    """Grants leases, and queues the requests for each lock. Any writer can call these commands with any arguments."""
+
+    def __init__(self) -> None:
+        #: By lease id. Each waiter watches its own item, so a handoff wakes only the next one.
+        self.requests: Table[int, LockRequest] = Table()
+        #: Lease ids by lock name and token. The first one of each name is the holder.
+        self.queues: Table[tuple[str, int], int] = Table()
+
+    @command
+    def grant(self, lease: int, ttl: float) -> None:
+        """Grant a lease to the caller. Repeating this renews it."""
+        check_ttl(ttl)
+        if type(lease) is not int or not 0 < lease < LEASE_ID_LIMIT:
+            raise ValueError(f"a lease id must be a positive integer below {LEASE_ID_LIMIT}, not {shown(lease)}")
+        transaction = self._transaction()
+        if self._own_lease(lease) is not None:
+            self.renew(lease)
+        elif lease in self.requests or timers.is_ending(transaction.space(timers.EXPIRY), lease):
+            raise LeaseLostError(f"lease {lease} has expired or was released")
+        else:
+            self._extend(lease, timers.microseconds("ttl", ttl))
+
+    @command
+    def acquire(self, lease: int, ttl: float, name: str, label: str, wait: bool) -> tuple[int, LockRequest]:
+        """Grant a lease, and add it to the queue of a lock. Repeating this renews it.
+
+        Returns:
+            The revision, and the request. If the lock is held and ``wait`` is false, nothing is changed, and the result
+            is 0 and the holder.
+        """
+        check_text("name", name)
+        check_text("label", label)
+        holder = self._holder(name)
+        if holder is not None and holder != lease and not wait:
+            return 0, self.requests[holder]
+        self.grant(lease, ttl)
+        if lease not in self.requests:
+            key_name = self._transaction().context.caller_name
+            self.requests[lease] = LockRequest(name, self.revision, label, key_name, ttl, self.now, holder is None)
+            self.queues[name, self.revision] = lease
+            self.call_on_lease_end(lease, self.dequeue, lease)
+        return self.revision, self.requests[lease]
+
+    @command
+    def renew(self, lease: int) -> tuple[int, LockRequest | None]:
+        """Restart a lease of the caller, and return the revision and its request. Raises LeaseLostError."""
+        record, request = self._own_lease(lease), self.requests.get(lease)
+        if record is None:
+            raise LeaseLostError("the cluster has expired the lease")
+        if request is not None and request.is_broken:
+            raise LeaseLostError("an admin has broken the lock")
+        self._extend(lease, record.ttl_us)
+        return self.revision, request
+
+    @command
+    def release(self, lease: int) -> None:
+        """End a lease of the caller, unless it has already ended."""
+        if self._own_lease(lease) is not None:
+            timers.write_lease(self._transaction(), lease, None)
+            # The timer would do this too, but it may have to wait for others.
+            self.dequeue(lease)
+
+    @command
+    def dequeue(self, lease: int) -> None:
+        """Remove the request of a lease that has ended, and hand the lock to the next waiter."""
+        # A float would match a key of the table, but no lease.
+        if type(lease) is not int or timers.read_lease(self._transaction().space(timers.LEASES), lease) is not None:
+            return
+        if (request := self.requests.pop(lease, None)) is not None:
+            del self.queues[request.name, request.token]
+            if request.is_held and (successor := self._holder(request.name)) is not None:
+                self.requests[successor] = replace(self.requests[successor], is_held=True, since=self.now)
+
+    @command
+    def break_lock(self, name: str) -> LockRequest | None:
+        """Refuse further renewals by the holder of a lock, and return that holder. Requires the admin role."""
+        if not (context := self._transaction().context).is_admin:
+            raise AccessDeniedError(f"the key {context.caller_name} needs the role admin to break a lock")
+        if (holder := self._holder(name)) is None:
+            return None
+        self.requests[holder] = replace(self.requests[holder], is_broken=True)
+        return self.requests[holder]
+
+    @query
+    def describe(self, name: str | None) -> dict[str, LockInfo]:
+        """Return one lock, or all locks, by name."""
+        items = self.queues.range() if name is None else self.queues.prefix((name,))
+        queues = groupby((self.requests[lease] for _, lease in items), lambda request: request.name)
+        return {key: LockInfo(holder, tuple(waiters)) for key, (holder, *waiters) in queues}
+
+    def _transaction(self) -> Transaction:
+        return cast(Transaction, source_of(self))
+
+    def _holder(self, name: str) -> int | None:
+        return next((lease for _, lease in self.queues.prefix((name,))), None)
+
+    def _own_lease(self, lease: int) -> timers.LeaseRecord | None:
+        transaction = self._transaction()
+        record = timers.read_lease(transaction.space(timers.LEASES), lease)
+        if record is not None and record.owner != transaction.context.caller_key:
+            raise AccessDeniedError(f"lease {lease} belongs to another key than {transaction.context.caller_name}")
+        return record
+
+    def _extend(self, lease: int, ttl_us: int) -> None:
+        transaction = self._transaction()
+        context = transaction.context
+        timers.write_lease(
+            transaction, lease, timers.LeaseRecord(context.caller_key, ttl_us, context.uptime_us + ttl_us)
+        )
