@@ -1,0 +1,294 @@
+"""Leases and locks with real peers. tests/unit/replicated/test_leases.py covers the timing, in virtual time.
+
+The usual ttl is longer than any wait, so a test cannot pass by waiting for a renewal or an expiry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import threading
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import wait_for
+from support.process import PYTHON, Process
+from zmqraft import Client, ClosedError, LeaseLostError, LockTimeoutError, Observer, Peer, Replicated, command
+
+TTL = 10 * WAIT_TIMEOUT_S
+#: For tests that need a renewal or an expiry.
+SHORT_TTL = 2.0
+
+Peers = dict[str, str]
+
+
+class Registry(Replicated):
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+
+    @command
+    def add(self, name: str, lease: int) -> None:
+        self.names.add(name)
+        self.call_on_lease_end(lease, self.remove, name)
+
+    @command
+    def remove(self, name: str) -> None:
+        self.names.remove(name)
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peers, Peer, Registry]]:
+    peers, registry = {"a": free_url()}, Registry()
+    with Peer("a", peers, registry, data_dir=tmp_path_factory.mktemp("data"), secret="s") as peer:
+        yield peers, peer, registry
+
+
+@pytest.fixture
+def peers(member: tuple[Peers, Peer, Registry]) -> Peers:
+    return member[0]
+
+
+@pytest.fixture
+def peer(member: tuple[Peers, Peer, Registry]) -> Peer:
+    return member[1]
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    return str(request.node.name)
+
+
+@contextlib.asynccontextmanager
+async def async_client(peers: Peers) -> AsyncIterator[zmqraft.asyncio.Client]:
+    async with asyncio.timeout(WAIT_TIMEOUT_S), zmqraft.asyncio.Client(peers, secret="s") as client:
+        yield client
+
+
+def waiters(peer: Peer, name: str) -> list[str]:
+    return [waiter.label for waiter in peer.locks(name)[name].waiters]
+
+
+@pytest.mark.parametrize("kind", ["peer", "observer", "client"])
+def test_lifecycle(peers: Peers, peer: Peer, name: str, kind: str) -> None:
+    with contextlib.ExitStack() as stack:
+        caller: Peer | Client = peer
+        if kind != "peer":
+            caller = stack.enter_context(
+                Client(peers, secret="s") if kind == "client" else Observer(peers, [], secret="s")
+            )
+        # The key must reach none of the calls, or the second one would be refused.
+        caller = caller.options(idempotency_key="order 1")
+        lock = caller.lock(name, ttl=TTL, label="me")
+        assert not lock.is_held
+        with pytest.raises(RuntimeError, match="not acquired"):
+            lock.check()
+        with lock:
+            lock.check()
+            holder = caller.locks()[name].holder
+            assert (holder.label, holder.token, lock.is_held, lock.wait_lost(0)) == ("me", lock.token, True, False)
+            with pytest.raises(LockTimeoutError, match="held by me"), caller.lock(name, timeout=0):
+                pass
+        assert (lock.is_held, caller.locks(name)) == (False, {})
+        with pytest.raises(LeaseLostError, match="released"):
+            lock.check()
+        with pytest.raises(RuntimeError, match="only be used once"), lock:
+            pass
+        with caller.lock(name, ttl=TTL, timeout=0) as second:
+            assert second.token > lock.token
+
+
+def test_lease_end_runs_bound_command(member: tuple[Peers, Peer, Registry]) -> None:
+    _, peer, registry = member
+    with peer.lease(ttl=TTL) as lease:
+        peer.apply(registry.add, "api", lease.id)
+        assert registry.names == {"api"}
+    assert not registry.names
+    with pytest.raises(LeaseLostError):
+        peer.apply(registry.add, "api", lease.id)
+
+
+def test_waiters_get_lock_in_order(peers: Peers, peer: Peer, name: str) -> None:
+    order: list[str] = []
+
+    def take(label: str) -> None:
+        with client.lock(name, ttl=TTL, label=label):
+            order.append(label)
+
+    with ThreadPoolExecutor() as pool, Client(peers, secret="s") as client:
+        with peer.lock(name, ttl=TTL):
+            futures = []
+            for label in "cab":
+                futures.append(pool.submit(take, label))
+                wait_for(lambda: label in waiters(peer, name), "the waiter")  # noqa: B023
+            assert (waiters(peer, name), order) == ([*"cab"], [])
+        for future in futures:
+            future.result(WAIT_TIMEOUT_S)
+    assert order == [*"cab"]
+
+
+def test_blocking_holder_learns_of_close(peers: Peers, name: str) -> None:
+    with Client(peers, secret="s") as client:
+        with pytest.raises(LeaseLostError, match="closed"), client.lock(name, ttl=TTL) as lock:  # noqa: PT012
+            (closing := threading.Thread(target=client.close)).start()
+            assert lock.wait_lost(WAIT_TIMEOUT_S)
+        closing.join()
+        with pytest.raises(ClosedError), client.lock(name):
+            pass
+
+
+@pytest.mark.parametrize("arguments", [{"name": ""}, {"name": 1}, {"ttl": 0}, {"timeout": -1}, {"label": "\n"}])
+def test_rejects_invalid_argument(peer: Peer, arguments: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match=f"{next(iter(arguments))} must be"):
+        peer.lock(**{"name": "job"} | arguments)  # type: ignore[arg-type]
+
+
+def test_cancelled_attempts_leave_nothing_behind(peers: Peers, peer: Peer, name: str) -> None:
+    async def main() -> None:
+        async with async_client(peers) as client:
+            for seconds in (0, 0.0005, 0.001, 0.002, 0.05):
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(seconds), client.lock(name, ttl=TTL):
+                        await asyncio.Future()
+            async with client.lock(name, ttl=TTL):
+                with pytest.raises(TimeoutError):
+                    async with client.lock(name, ttl=TTL, timeout=0.1):
+                        pass
+            while await client.locks(name):
+                await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+
+
+def test_loss_cancels_block(peers: Peers, name: str) -> None:
+    async def main() -> None:
+        async with async_client(peers) as client:
+            with pytest.raises(LeaseLostError, match="no renewal has succeeded"):  # noqa: PT012
+                async with client.lock(name, ttl=SHORT_TTL):
+                    time.sleep(SHORT_TTL)
+                    await asyncio.Future()
+            task = asyncio.current_task()
+            assert task is not None
+            assert not task.cancelling()
+
+    asyncio.run(main())
+
+
+def test_loss_does_not_swallow_other_cancellation(peers: Peers, name: str) -> None:
+    async def hold(client: zmqraft.asyncio.Client) -> None:
+        async with client.lock(name, ttl=TTL):
+            await client.close()
+            try:
+                await asyncio.Future()
+            finally:
+                task.cancel()
+                await asyncio.Future()
+
+    async def main() -> None:
+        nonlocal task
+        async with async_client(peers) as client:
+            await asyncio.wait([task := asyncio.create_task(hold(client))])
+            assert task.cancelled()
+
+    task: asyncio.Task[None]
+    asyncio.run(main())
+
+
+def test_run_on_one_restarts_after_break(peers: Peers, name: str) -> None:
+    events: list[str] = []
+
+    async def main() -> None:
+        async def job() -> str:
+            events.append("started")
+            if len(events) > 1:
+                return "done"
+            try:
+                await client.break_lock(name)
+                return await asyncio.Future()
+            finally:
+                events.append("cancelled")
+
+        async def fail() -> None:
+            raise LeaseLostError("another lease")
+
+        async with async_client(peers) as client:
+            assert await client.run_on_one(name, job, ttl=SHORT_TTL) == "done"
+            with pytest.raises(LeaseLostError, match="another lease"):
+                await client.run_on_one(name, fail, ttl=TTL)
+
+    asyncio.run(main())
+    assert events == ["started", "cancelled", "started"]
+
+
+FAILING_PEER = """
+import asyncio, resource, sys, zmqraft.asyncio
+
+async def main():
+    async def job():
+        # As on a broken disk, the next write to the log fails.
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, 1))
+        write = asyncio.create_task(peer.break_lock("other"))
+        try:
+            await asyncio.Future()
+        finally:
+            print("cancelled")
+            await asyncio.gather(write, return_exceptions=True)
+
+    async with zmqraft.asyncio.Peer("a", {"a": sys.argv[1]}, [], data_dir=sys.argv[2], secret="s") as peer:
+        try:
+            await peer.run_on_one("scheduler", job, ttl=600)
+        except zmqraft.PeerFailedError:
+            print("failed")
+
+asyncio.run(main())
+"""
+
+
+def test_run_on_one_stops_when_peer_fails(tmp_path: Path) -> None:
+    with Process(*PYTHON, "-c", FAILING_PEER, free_url(), tmp_path) as process:
+        assert (process.finish(), process.output) == (0, ["cancelled", "failed"]), process
+
+
+CONTENDER = """
+import json, os, sys, time, zmqraft
+
+me, peers, directory = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
+if me in peers:
+    peer = zmqraft.Peer(me, peers, [], data_dir=directory, secret="s")
+else:
+    peer = zmqraft.Observer(peers, [], secret="s")
+with peer, open(f"{directory}/turns", "ab", buffering=0) as turns:
+    print("ready", flush=True)
+    input()
+    while os.fstat(turns.fileno()).st_size < 200:
+        with peer.lock("work", ttl=600):
+            turns.write(me.encode())
+            time.sleep(0.02)
+            turns.write(me.encode())
+    print("done", flush=True)
+    input()
+"""
+
+
+def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
+    peers = {peer_id: free_url() for peer_id in "abc"}
+    with contextlib.ExitStack() as stack:
+        client = stack.enter_context(Client(peers, secret="s"))
+        command = (*PYTHON, "-c", CONTENDER)
+        processes = [stack.enter_context(Process(*command, me, json.dumps(peers), tmp_path)) for me in "abco"]
+        assert [process.readline() for process in processes] == ["ready"] * 4
+        with client.lock("work", ttl=TTL):
+            for process in processes:
+                process.send("")
+            wait_for(lambda: len(client.locks()["work"].waiters) == 4, "the waiters")
+        assert [process.readline() for process in processes] == ["done"] * 4
+    turns = (tmp_path / "turns").read_text()
+    assert turns[::2] == turns[1::2], "two holders at once"
+    assert min(Counter(turns)[me] for me in "abco") >= 0.2 * len(turns), turns

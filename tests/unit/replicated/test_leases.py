@@ -1,0 +1,405 @@
+"""The lease keeper against a real executor, in virtual time.
+
+Watches get no response here, so waiters learn of their turn from their renewals. tests/integration covers the watch.
+"""
+
+from __future__ import annotations
+
+import math
+import types
+from collections.abc import Callable, Coroutine, Generator
+from random import Random
+from typing import Any
+
+import pytest
+
+from zmqraft import AccessDeniedError, ClosedError, LeaseLostError, LockTimeoutError, ObjectLimits, RequestTimeoutError
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.messages import Commands, OpenSession, Operation, Response, Watch, decode_result
+from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.peer import catalog_of
+from zmqraft.replicated.recipes.locks import LOCKS, Locks
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.records import Store
+from zmqraft.testing.replicas import InlineLeader
+
+TTL = 4.0
+STEP = 0.05
+WRITER, OTHER, ADMIN = (
+    Caller("key 1", "writer", KeyRole.WRITER),
+    Caller("key 2", "other", KeyRole.WRITER),
+    Caller("key 3", "admin", KeyRole.ADMIN),
+)
+
+
+class Leader(InlineLeader):
+    wall_offset = 0.0
+
+    def wall_seconds(self) -> float:
+        return super().wall_seconds() + self.wall_offset
+
+
+class Cluster:
+    """A leader, or none, and the processes that use it."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.processes: list[Process] = []
+        self.has_leader = True
+        self.elect(Store({}))
+
+    def elect(self, store: Store | None = None) -> None:
+        wall_us = round((1e9 + self.now) * 1e6)
+        self.leader = Leader(
+            "a", catalog_of([]), ObjectLimits(), self.leader.store if store is None else store, wall_us
+        )
+        self.has_leader = True
+        self.leader.run()
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / STEP)):
+            self.now += STEP
+            if self.has_leader:
+                self.leader.pass_time(STEP)
+            for process in self.processes:
+                process.step()
+
+    def run_until(self, condition: Callable[[], object], seconds: float = 10 * TTL) -> float:
+        """Return the seconds that it took."""
+        started_at = self.now
+        while not condition():
+            assert self.now < started_at + seconds
+            self.run(STEP)
+        return self.now - started_at
+
+    def call(self, caller: Caller, method: str, **arguments: Any) -> Any:
+        _, session_id = self.leader.request(OpenSession(), caller)
+        calls = [(f"{LOCKS}.{method}", None, locks_codec().encode(arguments))]
+        _, (result,) = self.leader.request(Commands(session_id, 1, None, [*calls]), caller)
+        return decode_result(locks_codec(), result)
+
+    def has_lease(self, lease: int) -> bool:
+        return timers.read_lease(self.leader.store.space(timers.LEASES), lease) is not None
+
+    def is_empty(self) -> bool:
+        names = (timers.LEASES, timers.EXPIRY, timers.TIMERS, f"{LOCKS}.requests", f"{LOCKS}.queues")
+        return not any(self.leader.store.space(name).length for name in names)
+
+    def lock(self, timeout: float = math.inf) -> Process:
+        return Process(self, Terms(TTL, 10.0, "job", f"process {len(self.processes)}", timeout))
+
+    def holder(self, terms: Terms | None = None) -> tuple[Process, LeaseKeeper]:
+        process = self.lock() if terms is None else Process(self, terms)
+        self.run_until(lambda: process.keeper)
+        assert process.keeper is not None
+        return process, process.keeper
+
+
+class Polled:
+    """A signal whose waiter is resumed at each step."""
+
+    def set(self) -> None:
+        pass
+
+    @types.coroutine
+    def wait(self, deadline: float = math.inf) -> Generator[None, None, bool]:
+        yield
+        return True
+
+
+class Process:
+    """A `SessionDriver`, and an application that acquires one lease."""
+
+    def __init__(self, cluster: Cluster, terms: Terms) -> None:
+        self.cluster = cluster
+        self.keeper: LeaseKeeper | None = None
+        self.error: BaseException | None = None
+        self.is_running = self.can_send = self.can_receive = True
+        self.suspended_seconds = 0.0
+        self._commands: list[Callable[[float], object]] = []
+        self._requests: list[tuple[Operation, Callable[[bytes], None]]] = []
+        self._responses: list[tuple[Callable[[bytes], None], bytes]] = []
+        self.session = CallSession([("a", "tcp://127.0.0.1:1")], b"", "a")
+        self.session.post = self.post
+        self.session.set_route(Route("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
+        channel = Channel(self.session)
+        channel.driver, channel.random = self, Random(len(cluster.processes))
+        self._application: Coroutine[Any, Any, Any] | None = self._acquire(channel, terms)
+        cluster.processes.append(self)
+        self.step()
+
+    async def _acquire(self, channel: Channel, terms: Terms) -> None:
+        self.keeper = await acquire(channel, Polled, terms)  # type: ignore[arg-type]
+
+    @property
+    def is_held(self) -> bool:
+        return self.keeper is not None and self.keeper.loss() is None
+
+    def now(self) -> float:
+        return self.cluster.now - self.suspended_seconds
+
+    def boot_time(self) -> float:
+        return self.cluster.now
+
+    def post(self, command: Callable[[float], object]) -> None:
+        self._commands.append(command)
+
+    call = post
+
+    def close(self) -> None:
+        self.session.close()
+
+    def resume(self, error: BaseException | None = None) -> None:
+        if (application := self._application) is not None:
+            try:
+                application.send(None) if error is None else application.throw(error)
+            except StopIteration:
+                self._application = None
+            except BaseException as raised:
+                self._application, self.error = None, raised
+
+    def step(self) -> None:
+        """Send the requests and receive the responses of one round trip."""
+        if not self.is_running:
+            return
+        while self.can_receive and self._responses:
+            reply, frame = self._responses.pop(0)
+            reply(frame)
+        while self._commands:
+            self._commands.pop(0)(self.now())
+        self.session.tick(self.now())
+        self.resume()
+        while self.can_send and self.cluster.has_leader and self._requests:
+            operation, reply = self._requests.pop(0)
+            if not isinstance(operation, Watch):
+                self._responses.append((reply, Response(*self.cluster.leader.request(operation, WRITER)).encode()))
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+LEASE = Terms(TTL, 10.0)
+
+
+def test_live_lease_survives_outage(cluster: Cluster) -> None:
+    process, keeper = cluster.holder(LEASE)
+    cluster.has_leader = False
+    cluster.run(10 * TTL)
+    cluster.elect()
+    cluster.run(3 * TTL)
+    assert process.is_held
+    assert cluster.has_lease(keeper.id)
+
+
+def test_lease_is_held_until_cluster_reports_expiry(cluster: Cluster) -> None:
+    process, keeper = cluster.holder(LEASE)
+    process.can_send = False
+    cluster.run(3 * TTL)
+    assert (process.is_held, cluster.has_lease(keeper.id)) == (True, False)
+    process.can_send = True
+    cluster.run_until(lambda: not process.is_held, 1)
+    assert "expired" in str(keeper.loss())
+
+
+@pytest.mark.parametrize("term_seconds", [0.1, 0.3, 1.5])
+def test_frequent_elections_do_not_keep_dead_lease(cluster: Cluster, term_seconds: float) -> None:
+    process, keeper = cluster.holder(LEASE)
+    process.is_running = False
+    while cluster.has_lease(keeper.id):
+        assert cluster.now < 3 * TTL
+        cluster.run(term_seconds)
+        cluster.elect()
+
+
+@pytest.mark.parametrize("offset", [86400.0, -86400.0])
+def test_wall_clock_step_does_not_change_expiry(cluster: Cluster, offset: float) -> None:
+    process, keeper = cluster.holder(LEASE)
+    process.is_running, cluster.leader.wall_offset = False, offset
+    assert cluster.run_until(lambda: not cluster.has_lease(keeper.id)) == pytest.approx(TTL, abs=3 * STEP)
+
+
+def test_lease_starts_no_earlier_than_its_request(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The executor stalls at the start of a round, and the request arrives meanwhile."""
+    leader, migrate = cluster.leader, cluster.leader.executor._migrate
+
+    def stall() -> Any:
+        leader.wall_us += 400_000 * len(leader.executor.inbox)
+        return migrate()
+
+    monkeypatch.setattr(leader.executor, "_migrate", stall)
+    cluster.call(WRITER, "grant", lease=1, ttl=1.0)
+    lease = timers.read_lease(leader.store.space(timers.LEASES), 1)
+    assert lease is not None
+    assert lease.expires_us == pytest.approx((leader.now() + 1.0) * 1e6, abs=10)
+
+
+@pytest.mark.parametrize("fault", ["can_send", "can_receive"])
+def test_partitioned_holder_gives_up_before_expiry(cluster: Cluster, fault: str) -> None:
+    holder, keeper = cluster.holder()
+    waiter = cluster.lock()
+    cluster.run(2 * TTL)
+    assert (holder.is_held, waiter.is_held) == (True, False)
+    setattr(holder, fault, False)
+    cluster.run_until(lambda: not holder.is_held, TTL)
+    assert cluster.run_until(lambda: not cluster.has_lease(keeper.id)) >= 0.15 * TTL
+    cluster.run_until(lambda: waiter.is_held, TTL)
+
+
+def test_late_response_does_not_revive_lock(cluster: Cluster) -> None:
+    holder, keeper = cluster.holder()
+    holder.can_receive = False
+    cluster.run(0.85 * TTL)
+    holder.can_receive = True
+    cluster.run(3 * STEP)
+    assert cluster.has_lease(keeper.id)
+    assert not holder.is_held
+
+
+def test_suspend_counts_against_holder(cluster: Cluster) -> None:
+    holder, _ = cluster.holder()
+    holder.is_running = False
+    cluster.run(TTL)
+    holder.suspended_seconds = TTL
+    assert not holder.is_held
+
+
+def test_never_enters_with_expired_lease(cluster: Cluster) -> None:
+    process = cluster.lock()
+    cluster.run_until(lambda: not cluster.is_empty())
+    process.can_receive = False
+    cluster.run_until(cluster.is_empty)
+    other, keeper = cluster.holder()
+    process.can_receive = True
+    cluster.run(2 * TTL)
+    assert (process.keeper, process.error, other.is_held) == (None, None, True)
+    keeper.stop()
+    cluster.run_until(lambda: process.is_held, TTL)
+
+
+def test_waiters_keep_their_order_through_outage(cluster: Cluster) -> None:
+    processes, tokens = [], []
+    for _ in range(4):
+        processes.append(cluster.lock())
+        cluster.run(1)
+    cluster.has_leader = False
+    cluster.run(5 * TTL)
+    cluster.elect()
+    assert not processes[0].is_held
+    for process in processes:
+        cluster.run_until(lambda: process.keeper)  # noqa: B023
+        assert process.keeper is not None
+        assert process.keeper.request is not None
+        assert [each for each in processes if each.is_held and each is not process] == []
+        tokens.append(process.keeper.request.token)
+        process.keeper.stop()
+        assert not process.is_held
+    assert tokens == sorted({*tokens})
+    cluster.run_until(cluster.is_empty, 1)
+
+
+def test_dead_waiter_leaves_queue(cluster: Cluster) -> None:
+    _, keeper = cluster.holder()
+    dead = cluster.lock()
+    cluster.run(1)
+    dead.is_running, waiter = False, cluster.lock()
+    cluster.run(TTL + 1)
+    assert not waiter.is_held
+    keeper.stop()
+    cluster.run_until(lambda: waiter.is_held, TTL / 2)
+
+
+@pytest.mark.parametrize("timeout", [0, 1])
+def test_impatient_caller_gets_lock_of_dead_holder(cluster: Cluster, timeout: float) -> None:
+    holder, _ = cluster.holder()
+    holder.is_running, early = False, cluster.lock(timeout)
+    assert cluster.run_until(lambda: early.error) == pytest.approx(timeout, abs=0.5)
+    assert isinstance(early.error, LockTimeoutError)
+    cluster.run_until(cluster.is_empty, TTL)
+    late = cluster.lock(timeout)
+    cluster.run_until(lambda: late.is_held, 0.5)
+
+
+@pytest.mark.parametrize("timeout", [0, 1, 30])
+def test_timeout_without_leader_is_request_timeout(cluster: Cluster, timeout: float) -> None:
+    cluster.has_leader = False
+    process = cluster.lock(timeout)
+    cluster.run_until(lambda: process.error, (timeout or 10) + 1)
+    assert isinstance(process.error, RequestTimeoutError)
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_cancelled_attempt_leaves_lock_free(cluster: Cluster, steps: int) -> None:
+    process = cluster.lock()
+    cluster.run(steps * STEP)
+    process.resume(KeyboardInterrupt())
+    cluster.run(0.5)
+    assert isinstance(process.error, KeyboardInterrupt)
+    assert cluster.is_empty()
+    assert not process.session.on_close
+    assert not process.session.sleeping
+
+
+def test_closing_ends_holding_and_waiting(cluster: Cluster) -> None:
+    holder, keeper = cluster.holder()
+    waiter = cluster.lock()
+    cluster.run(1)
+    holder.close()
+    waiter.close()
+    assert not holder.is_held
+    cluster.run(STEP)
+    assert isinstance(waiter.error, ClosedError)
+    # The holder's block may still be running.
+    assert cluster.has_lease(keeper.id)
+
+
+@pytest.mark.parametrize("releases", [True, False])
+def test_broken_lock_passes_on_after_release_or_expiry(cluster: Cluster, releases: bool) -> None:
+    holder, keeper = cluster.holder()
+    waiter = cluster.lock()
+    with pytest.raises(AccessDeniedError, match="needs the role admin"):
+        cluster.call(WRITER, "break_lock", name="job")
+    assert cluster.call(ADMIN, "break_lock", name="free") is None
+    assert cluster.call(ADMIN, "break_lock", name="job").label == "process 0"
+    cluster.run_until(lambda: not holder.is_held, TTL / 3)
+    assert "broken" in str(keeper.loss())
+    if releases:
+        keeper.stop()
+    assert (cluster.run_until(lambda: waiter.is_held, TTL + 1) < TTL / 2) == releases
+
+
+def test_other_writer_cannot_touch_lease(cluster: Cluster) -> None:
+    holder, keeper = cluster.holder()
+    for method, arguments in {
+        "renew": {},
+        "release": {},
+        "grant": {"ttl": 0.1},
+        "acquire": {"ttl": 0.1, "name": "job", "label": "x", "wait": True},
+    }.items():
+        with pytest.raises(AccessDeniedError, match="belongs to another key"):
+            cluster.call(OTHER, method, lease=keeper.id, **arguments)
+    for lease in (keeper.id, float(keeper.id)):
+        cluster.call(OTHER, "dequeue", lease=lease)
+    with pytest.raises(LeaseLostError):
+        cluster.call(OTHER, "renew", lease=float(keeper.id))
+    attempt = cluster.lock(0)
+    cluster.run(TTL)
+    assert holder.is_held
+    assert "held by process 0" in str(attempt.error)
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"lease": 0}, {"lease": 2**64}, {"lease": "1"}, {"ttl": 0}, {"ttl": math.nan}, {"name": "a\n"}]
+)
+def test_rejects_invalid_request(cluster: Cluster, arguments: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match="must be"):
+        cluster.call(WRITER, "acquire", **{"lease": 1, "ttl": 1, "name": "a", "label": "x", "wait": True} | arguments)
+
+
+def test_name_of_builtin_object_is_reserved() -> None:
+    with pytest.raises(ValueError, match="reserved"):
+        catalog_of({LOCKS: Locks()})
