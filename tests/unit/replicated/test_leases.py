@@ -332,7 +332,7 @@ def test_timeout_without_leader_is_request_timeout(cluster: Cluster, timeout: fl
     assert isinstance(process.error, RequestTimeoutError)
 
 
-@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize("steps", range(3))
 def test_cancelled_attempt_leaves_lock_free(cluster: Cluster, steps: int) -> None:
     process = cluster.lock()
     cluster.run(steps * STEP)

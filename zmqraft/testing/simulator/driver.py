@@ -46,7 +46,7 @@ class SimulatedDriver:
     def __init__(
         self, cluster: ClientNetwork, process: Scheduler, host_id: str, session: ClientSession, random: Random
     ) -> None:
-        self.now = process.now
+        self.now = self.boot_time = process.now
         self._process = process
         self._cluster = cluster
         self._random = random
