@@ -363,15 +363,15 @@ class Executor:
             if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
                 outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
                 if outcome.error is not None:
-                    self._retry_timer(timer_id, timer, outcome.error)
+                    self._retry_timer(timer_id, timer, outcome.error, is_postponed=outcome.result.startswith(POSTPONED))
             if count >= _CHUNK or self._size >= capacity or now() >= deadline:
                 return
 
-    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, error: str) -> None:
+    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, error: str, *, is_postponed: bool) -> None:
         writes = WriteSet(self._spaces)
         timers.retry_timer(writes, timer_id, self._time_us, error)
         self._keep(writes)
-        if timer.name not in self._reported_timers:
+        if not is_postponed and timer.name not in self._reported_timers:
             self._reported_timers.add(timer.name)
             logger.error("%s: a timer for %s failed and will be retried: %s", self._services.peer_id, timer.name, error)
 

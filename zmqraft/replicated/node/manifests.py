@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from zmqraft.errors import shown
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
@@ -45,8 +46,19 @@ def encode(catalog: Catalog) -> bytes:
 
 @functools.lru_cache(maxsize=16)
 def decode(manifest: bytes) -> dict[str, Interface]:
-    """Return the objects of a manifest, by name."""
-    return {name: Interface(*fields) for name, fields in msgpack.unpackb(manifest).items()}
+    """Return the objects of a manifest, by name. Raises ValueError if it is malformed."""
+    if not isinstance(objects := msgpack.unpackb(manifest), dict):
+        raise ValueError("a manifest must be a map")
+    return {name: _decode_interface(name, fields) for name, fields in objects.items()}
+
+
+def _decode_interface(name: object, fields: object) -> Interface:
+    match name, fields:
+        case str(), [dict(versions), list(commands), list(queries)] if name in versions:
+            has_names = all(type(each) is str for each in (*versions, *commands, *queries))
+            if has_names and all(type(each) is int for each in versions.values()):
+                return Interface(versions, commands, queries)
+    raise ValueError(f"invalid interface of {shown(name)}")
 
 
 def stored(spaces: Mapping[str, Space], member_id: str) -> bytes | None:

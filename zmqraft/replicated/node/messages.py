@@ -15,6 +15,7 @@ import msgpack
 from zmqraft import errors
 from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import RemoteProtocolError
+from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.codec import Codec
 
 #: The maximum number of calls in a batch.
@@ -181,8 +182,17 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
-                return Announce(member_id, wall_us, body)
+                return Announce(member_id, wall_us, _checked_manifest(body))
     raise RemoteProtocolError(f"invalid request of type {message_type!r}: {errors.shown(fields)}")
+
+
+def _checked_manifest(manifest: bytes) -> bytes:
+    # It is stored, so a malformed one would stop every later leader.
+    try:
+        manifests.decode(manifest)
+    except ValueError as error:
+        raise RemoteProtocolError(f"malformed manifest: {error}") from None
+    return manifest
 
 
 def _decode_calls(calls: tuple[Any, ...], body: bytes, size_max: int) -> list[Invocation]:
@@ -234,8 +244,10 @@ def decode_response(frames: Sequence[bytes]) -> Response:
     """Decode a response. Raises RemoteProtocolError if it is malformed."""
     try:
         (frame,) = frames
-        status, value, origin, term, index = msgpack.unpackb(frame, use_list=False)
-        return Response(Status(status), value, Position(origin, term, index))
+        match fields := msgpack.unpackb(frame, use_list=False):
+            case (status, value, bytes(origin), int(term), int(index)):
+                return Response(Status(status), value, Position(origin, term, index))
+        raise ValueError(errors.shown(fields))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise RemoteProtocolError(f"malformed response for replicated objects: {error}") from None
 
@@ -269,8 +281,11 @@ def refusal(error: errors.ZmqRaftError) -> bytes:
 
 
 def decode_refusal(result: bytes) -> errors.ZmqRaftError:
-    """Return the error that `refusal` has encoded."""
-    name, message = msgpack.unpackb(result[1:])
+    """Return the error that `refusal` has encoded. Raises RemoteProtocolError if it is malformed."""
+    try:
+        name, message = msgpack.unpackb(result[1:])
+    except (ValueError, TypeError, LookupError) as error:
+        raise RemoteProtocolError(f"malformed result of a call: {error}") from None
     return next((cls for cls in _REFUSALS if cls.__name__ == name), errors.CommandError)(message)
 
 

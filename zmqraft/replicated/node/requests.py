@@ -385,6 +385,8 @@ class CallSession(ClientSession):
         elif status is Status.REFUSED:
             self.on_refusal(rpc, decode_refusal(value))
         elif status is Status.SESSION_EXPIRED:
+            if rpc.lane is None:
+                raise RemoteProtocolError("a request without a session cannot find it expired")
             rpc.lane, self._lane_count = None, self._lane_count - 1
             if rpc.attempts > 1:
                 self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
@@ -392,6 +394,8 @@ class CallSession(ClientSession):
                 self._retire(rpc)
                 self._queues[Kind.COMMAND].extendleft(reversed(rpc.calls))
         elif rpc is self._opening:
+            if not isinstance(value, bytes):
+                raise RemoteProtocolError("the response does not have a session id")
             self._lane_count += 1
             rpc.lane = _Lane(value, 0, now)
             self._retire(rpc)
@@ -402,7 +406,7 @@ class CallSession(ClientSession):
             self._on_results(rpc, value, position, now)
 
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
-        if not isinstance(results, tuple) or len(results) != len(rpc.calls):
+        if not isinstance(results, tuple) or len(results) != len(rpc.calls) or {*map(type, results)} != {bytes}:
             raise RemoteProtocolError("the response does not have one result per call")
         if rpc.lane is not None:
             rpc.lane.used_at = now
@@ -412,7 +416,7 @@ class CallSession(ClientSession):
             if result == SKIPPED:
                 skipped.append(call)
             elif result.startswith(POSTPONED):
-                call.reason = result[1:].decode()
+                call.reason = result[1:].decode(errors="replace")
                 self._postponed.append((now + _RETRY_DELAY, call))
             else:
                 outcomes.append((call, result))
@@ -483,6 +487,11 @@ class CallSession(ClientSession):
             if not any(map(is_live, self._queues[Kind.COMMAND] if rpc is self._opening else rpc.calls)):
                 self.cancel(rpc)
                 self._retire(rpc)
+            elif not rpc.attempts and not all(map(is_live, rpc.calls)):
+                # The overdue calls are reported as not run, so they must not be sent with the others.
+                self.cancel(rpc)
+                self._retire(rpc)
+                self._queues[rpc.calls[0].kind].extendleft(filter(is_live, reversed(rpc.calls)))
         for call, waiting in overdue:
             _fail(call, _timeout(call, waiting, call.reason or problem))
 

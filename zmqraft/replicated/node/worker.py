@@ -20,8 +20,8 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 _T = TypeVar("_T")
 
-#: The files whose frames precede those of the application in a job's stack.
-_OUTER_FILES = ("threading.py", "worker.py", "invoker.py", "transaction.py", "executor.py")
+#: The modules whose frames precede those of the application in a job's stack.
+_OUTER_MODULES = ("threading.", "zmqraft.replicated.node.", "zmqraft.replicated.store.")
 
 
 class Job(NamedTuple):
@@ -115,9 +115,9 @@ class ThreadWorker:
         deadline = min(claim[:], default=math.inf)
         if deadline <= now and _take(claim):
             frame = sys._current_frames().get(thread.ident or 0)
-            frames = [] if frame is None else traceback.extract_stack(frame)
-            inner = dropwhile(lambda each: each.filename.endswith(_OUTER_FILES), frames)
-            stack = "".join(traceback.format_list([*inner]))
+            frames = reversed([] if frame is None else [*traceback.walk_stack(frame)])
+            inner = dropwhile(lambda each: f"{each[0].f_globals.get('__name__')}.".startswith(_OUTER_MODULES), frames)
+            stack = "".join(traceback.StackSummary.extract(inner).format())
             # This ends a Python loop, but not a blocking call or a loop that catches everything.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(_Interrupt))
             self._abandoned.append(thread)

@@ -6,6 +6,7 @@ of the log is split into fragments, and takes effect with the last one.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -90,6 +91,8 @@ def decode(data: bytes) -> tuple[Header, list[Committed]]:
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data))
     unpacker.feed(memoryview(data)[len(MAGIC) :])
     header, *transactions = unpacker
+    if tuple(map(type, header)) != (int, bytes, bytes, int, int, int, int):
+        raise ValueError("invalid header")
     return Header(*header), [tuple.__new__(Committed, each) for each in transactions]
 
 
@@ -110,10 +113,11 @@ def apply(store: Store, term: int, data: bytes) -> Store:
             raise ReplicaFailedError("the entry was computed from another state than that of this replica")
         spaces = store.spaces.copy()
         for revision, _, _, writes in transactions:
-            apply_writes(spaces, writes, revision)
-    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+            apply_writes(spaces, writes, operator.index(revision))
+        after = Store(spaces, store.origin or header.entry_id, *header[2:6])
+        checksum = after.checksum
+    except (ValueError, TypeError, AttributeError, IndexError, msgpack.UnpackException) as error:
         raise ReplicaFailedError(f"the entry is malformed: {error}") from error
-    after = Store(spaces, store.origin or header.entry_id, *header[2:6])
-    if after.checksum != header.checksum:
+    if checksum != header.checksum:
         raise ReplicaFailedError("the checksum of this replica differs from that of the leader")
     return after

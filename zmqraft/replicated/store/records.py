@@ -257,7 +257,8 @@ class SnapshotLoader:
     def __init__(self) -> None:
         #: The space and key of the last record, or None before the header.
         self.cursor: tuple[str, bytes] | None = None
-        self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0)
+        # An array is allocated before its items arrive, so a corrupt length must not be trusted.
+        self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=_PART_SIZE)
         self._header: tuple[Any, ...] = ()
         self._records: defaultdict[str, tuple[list[bytes], list[bytes]]] = defaultdict(lambda: ([], []))
 
@@ -273,18 +274,22 @@ class SnapshotLoader:
                 self._records[name][0].extend(keys)
                 self._records[name][1].extend(records)
                 self.cursor = (name, keys[-1])
-        except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 
     def finish(self) -> Store:
         """Return the store. Raises CorruptionError."""
         try:
             spaces, *fields = self._header
+            if [*map(type, fields)] != [bytes, bytes, int, int, int, tuple]:
+                raise ValueError("invalid header")
             return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
         except (ValueError, TypeError, AttributeError) as error:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 
     def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
+        if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**_NUMBER_SIZE:
+            raise ValueError("invalid header of a space")
         keys, records = self._records.pop(name, ([], []))
         space = Space(tree.build(keys, records), _order_of(keys, records) if is_ordered else None, *fields)
         checksum = sum(crc32(record, crc32(key)) for key, record in zip(keys, records, strict=True)) & _MASK

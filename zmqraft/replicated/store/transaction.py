@@ -100,7 +100,8 @@ class Transaction(WriteSet):
 
     def largest_attribute(self) -> tuple[int, str]:
         """Return the size in bytes and the path of the largest plain attribute that was read."""
-        return max(((size, ".".join(name)) for name, size in self._loaded.items()), default=(0, ""))
+        # The thread of an aborted command may still be adding to the original.
+        return max(((size, ".".join(name)) for name, size in self._loaded.copy().items()), default=(0, ""))
 
     def largest_scan(self) -> tuple[int, str]:
         """Return the number of touched items and the path of the collection with the most."""
@@ -200,8 +201,11 @@ class Transaction(WriteSet):
                 f"{full_path} is also a class attribute, which would hide the stored value; remove it from the class, "
                 "and assign it in __init__"
             )
-        if old in COLLECTIONS and is_convertible(value, old):
+        is_changing_kind = self.context.is_upgrade and self.definition.initial_record(path, key) != old
+        if old in COLLECTIONS and is_convertible(value, old) and not is_changing_kind:
             # Code from before the conversion still assigns plain containers.
+            if not self.scope.claim(value):
+                raise ValueError(f"cannot store {full_path}: its {type(value).__name__} is in two places; use a copy")
             value = COLLECTIONS[old](value)
         marker = TABLE if type(value) is Table else QUEUE if type(value) is Queue else None
         if full_path in self.definition.classes:
