@@ -1,0 +1,323 @@
+"""The executor: sessions, idempotency keys, timers, limits, and what it reports about commands."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from support.executors import WRITER, Leader
+from zmqraft import Replicated, command
+from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError
+from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
+from zmqraft.replicated.node import sessions
+from zmqraft.replicated.node.executor import Executor, Proposal, Request
+from zmqraft.replicated.node.invoker import Invoker
+from zmqraft.replicated.node.messages import DROP, RETURNED, SKIPPED, Commands, OpenSession, Status, decode_refusal
+from zmqraft.replicated.node.worker import Aborted
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.transaction import Context, Transaction
+
+
+class Account(Replicated):
+    def __init__(self) -> None:
+        self.balance = 0
+        self.fired: Queue[int] = Queue()
+        self.timers: Table[int, Timer] = Table()
+
+    @command
+    def add(self, amount: int) -> int:
+        if self.balance + amount < 0:
+            raise ValueError("overdrawn")
+        self.balance += amount
+        return self.balance
+
+    @command
+    def dump(self, size: int) -> bytes:
+        self.balance += 1
+        return bytes(size)
+
+    @command
+    def add_later(self, delay: Any, amount: int) -> None:
+        self.call_later(delay, self.add, amount)
+
+    @command
+    def schedule(self, delays: list[float]) -> None:
+        for number, delay in enumerate(delays):
+            self.timers[number] = self.call_later(delay, self.fire, number)
+
+    @command
+    def fire(self, number: int) -> None:
+        self.fired.append(number)
+        if self.balance:
+            self.cancel(number + 1)
+
+    @command
+    def cancel(self, number: int) -> bool:
+        return self.timers[number].cancel()
+
+
+# --- sessions ---------------------------------------------------------------------------------------------------------
+
+
+def open_session(leader: Leader, account: Account) -> Callable[..., Any]:
+    """Return a function that sends a batch of one ``add(1)``, and returns the response."""
+    _, session_id = leader.request(OpenSession(), WRITER)
+    calls = [leader.invocation(account.add, 1)]
+    return lambda number, to=leader, caller=WRITER: to.request(Commands(session_id, number, None, calls), caller)
+
+
+def test_retry_gets_first_result_from_next_leader() -> None:
+    leader = Leader(account := Account())
+    first = (send := open_session(leader, account))(1)
+    successor = Leader(account := Account(), leader.store)
+    successor.apply(account.add, 10)
+    assert send(1, successor) == first
+    assert account.balance == 11
+
+
+def test_delayed_batch_is_not_run() -> None:
+    send = open_session(Leader(account := Account()), account)
+    assert [send(number)[0] for number in (2, 1)] == [Status.OK, Status.SESSION_EXPIRED]
+    assert account.balance == 1
+
+
+def test_session_belongs_to_its_caller() -> None:
+    send = open_session(Leader(account := Account()), account)
+    send(1)
+    for number in (1, 2):
+        assert send(number, caller=WRITER._replace(key="another key")) == (Status.SESSION_EXPIRED, None)
+
+
+def test_only_idle_session_expires() -> None:
+    leader = Leader(account := Account(), session_ttl=100)
+    idle, busy = open_session(leader, account), open_session(leader, account)
+    idle(1)
+    leader.pass_time(90)
+    busy(1)
+    leader.pass_time(90)
+    assert [idle(1)[0], busy(2)[0], account.balance] == [Status.SESSION_EXPIRED, Status.OK, 3]
+
+
+def test_evicts_least_recently_used_sessions() -> None:
+    leader = Leader(account := Account(), session_count=10)
+    sends = [open_session(leader, account) for _ in range(10)]
+    for send in reversed(sends):
+        leader.pass_time(1)
+        send(1)
+    open_session(leader, account)
+    assert [send(1)[0] for send in sends] == [Status.OK] * 8 + [Status.SESSION_EXPIRED] * 2
+
+
+def test_skips_rest_of_batch_with_large_results() -> None:
+    leader = Leader(account := Account())
+    batch = Commands(leader.request(OpenSession())[1], 1, None, [leader.invocation(account.dump, 600_000)] * 4)
+    assert [result[:1] for result in leader.request(batch)[1]] == [RETURNED, RETURNED, SKIPPED, SKIPPED]
+    assert account.balance == 2
+
+
+def test_pauses_while_too_much_is_uncommitted() -> None:
+    leader, proposals = Leader(Account()), list[Proposal]()
+    executor = Executor(leader.services, 1, leader.store, leader.clock, proposals.append)
+    steps = executor.steps()
+    for _ in range(300):
+        executor.inbox.append(Request(OpenSession(), WRITER, None, print, 0))
+        wake_at = next(steps)
+    assert (wake_at, executor.is_paused, len(proposals)) == (math.inf, True, 257)
+    executor.committed_cost += proposals[0].cost
+    next(steps)
+    assert not executor.inbox
+
+
+# --- idempotency keys -------------------------------------------------------------------------------------------------
+
+
+def test_key_is_valid_until_its_ttl() -> None:
+    leader = Leader(account := Account(), idempotency_ttl=1000)
+    assert leader.apply(account.add, 1, key="k") == 1
+    leader.pass_time(999)
+    assert leader.apply(account.add, 1, key="k") == 1
+    leader.pass_time(61)
+    assert leader.apply(account.add, 1, key="k") == 2
+
+
+def test_rejects_key_for_another_call() -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.add, 1, key="k")
+    for method, argument in ((account.add, 2), (account.add, True), (account.dump, 1)):
+        with pytest.raises(IdempotencyKeyError, match="already used for another command or other arguments"):
+            leader.apply(method, argument, key="k")
+    assert account.balance == 1
+
+
+def test_failed_call_does_not_use_up_its_key() -> None:
+    leader = Leader(account := Account())
+    with pytest.raises(ValueError, match="overdrawn"):
+        leader.apply(account.add, -1, key="k")
+    leader.apply(account.add, 5)
+    assert leader.apply(account.add, -1, key="k") == 4
+
+
+def test_full_quota_refuses_only_new_keys() -> None:
+    leader = Leader(account := Account(), idempotency_size=1000)
+    leader.apply(account.dump, 1000, key="old")
+    with pytest.raises(IdempotencyKeyError, match=r"not run.*idempotency_size"):
+        leader.apply(account.add, 1, key="new")
+    assert leader.apply(account.dump, 1000, key="old") == bytes(1000)
+    assert leader.apply(account.add, 1) == 2
+
+
+def test_keys_expire_in_chunks() -> None:
+    leader = Leader(account := Account(), idempotency_ttl=10)
+    for number in range(300):
+        leader.apply(account.add, 1, key=str(number))
+    leader.proposals.clear()
+    leader.pass_time(11)
+    assert [proposal.store.space(sessions.KEYS).length for proposal in leader.proposals] == [44, 0]
+
+
+# --- timers -----------------------------------------------------------------------------------------------------------
+
+
+def test_timers_fire_once_in_order_of_time_then_creation() -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.schedule, [3, 1, 3, -5, 2])
+    leader.pass_time(1)
+    successor = Leader(account := Account(), leader.store)
+    successor.pass_time(100)
+    assert account.fired == [3, 1, 4, 0, 2]
+    assert not any(space.length for name, space in successor.store.spaces.items() if name.startswith("#timers"))
+
+
+def test_cancel_reports_whether_timer_was_pending() -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.schedule, [0, 1])
+    with pytest.raises(RuntimeError, match="only be cancelled in a command"):
+        account.timers[1].cancel()
+    assert [leader.apply(account.cancel, number) for number in (0, 1, 1)] == [False, True, False]
+    leader.pass_time(2)
+    assert account.fired == [0]
+
+
+def test_timer_cancels_another_that_is_already_due() -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.add, 1)
+    leader.apply(account.schedule, [1, 1, 1, 1])
+    leader.pass_time(1)
+    assert account.fired == [0, 2]
+
+
+@pytest.mark.parametrize("delay", [math.inf, math.nan, 1e300, "1", None])
+def test_rejects_invalid_delay(delay: object) -> None:
+    with pytest.raises(ValueError, match="delay must be a finite number of seconds"):
+        Leader(account := Account()).apply(account.add_later, delay, 1)
+
+
+def test_due_timers_run_in_chunks() -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.schedule, [1] * 600)
+    leader.proposals.clear()
+    leader.pass_time(1)
+    assert [proposal.store.space(timers.TIMERS).length for proposal in leader.proposals] == [344, 88, 0]
+
+
+def test_failing_timer_backs_off_and_blocks_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.add_later, 1, -5)
+    leader.apply(account.schedule, [1])
+    leader.proposals.clear()
+    leader.pass_time(200)
+    times = [proposal.store.time_us / 1e6 for proposal in leader.proposals]
+    assert [b - a for a, b in pairwise(times)] == [0.25, 0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert account.fired == [0]
+    (message,) = caplog.messages
+    assert "a timer for Account.add failed and will be retried: ValueError: overdrawn" in message
+    leader.apply(account.add, 7)
+    leader.pass_time(60)
+    assert (account.balance, leader.store.space(timers.FAILING).length) == (2, 0)
+
+
+def test_timer_outlives_code_without_its_command(caplog: pytest.LogCaptureFixture) -> None:
+    leader = Leader(account := Account())
+    leader.apply(account.add_later, 1, 5)
+    without = Leader({"Account": Replicated()}, leader.store)
+    without.pass_time(10)
+    assert "has no command 'Account.add'" in caplog.text
+    Leader(account := Account(), without.store).pass_time(60)
+    assert account.balance == 5
+
+
+# --- dropping objects -------------------------------------------------------------------------------------------------
+
+
+def test_drop_removes_data_and_timers_of_unused_object() -> None:
+    leader = Leader({"old": (old := Account()), "older": Account()})
+    leader.apply(old.schedule, [1])
+    drop = (DROP, None, b"old")
+    assert "the code of a still has it" in str(decode_refusal(leader.call(drop)))
+    leader = Leader({"older": Account()}, leader.store)
+    _, (refused,) = leader.request(Commands(leader.request(OpenSession(), WRITER)[1], 1, None, [drop]), WRITER)
+    assert isinstance(decode_refusal(refused), AccessDeniedError)
+    assert leader.call(drop) == RETURNED
+    assert {name.partition(".")[0] for name in leader.store.spaces if name[0] != "#"} == {"older"}
+    assert not leader.store.space(timers.SCHEDULE).length
+
+
+# --- the invoker ------------------------------------------------------------------------------------------------------
+
+
+class Large(Replicated):
+    def __init__(self) -> None:
+        self.small = 0
+        self.plain = bytes(40_000)
+        self.table = Table((key, key) for key in range(1500))
+
+
+def invoke(function: Callable[[Any], object], seconds: list[float], *, is_aborted: bool = False) -> Any:
+    """Run a transaction once for each of its durations. Return the invoker's status and the last outcome."""
+    leader, now = Leader(Large()), 0.0
+    invoker = Invoker("a", ObjectLimits(), lambda: now)
+    for duration in seconds:
+        transaction = Transaction(leader.services.catalog.definitions["Large"], leader.store.spaces, Context())
+        steps = invoker.transact("Large.work", transaction, lambda each: function(each.draft("Large")))
+        job: Any = next(steps)
+        now += duration
+        with pytest.raises(StopIteration) as stop:
+            steps.send(Aborted("the stack") if is_aborted else job.function())
+        assert not transaction.is_open
+    return invoker.status(), stop.value.value
+
+
+@pytest.mark.parametrize(
+    ("function", "cause"),
+    [
+        (lambda large: large.small + len(large.plain), "plain attribute Large.plain. Make that a Table"),
+        (lambda large: sum(large.table.values()) + len(large.plain), "1,500 items of Large.table. Look them up"),
+    ],
+)
+def test_warns_once_about_cause_of_slow_command(function: Any, cause: str, caplog: pytest.LogCaptureFixture) -> None:
+    status, _ = invoke(function, [0.001, 0.02, 0.03])
+    (record,) = caplog.records
+    assert record.levelno == logging.WARNING
+    assert "Large.work took 20 ms" in record.message
+    assert cause in record.message
+    assert cause in status["slowCommands"]["Large.work"]
+
+
+def test_counts_slow_command_without_blaming_the_state(caplog: pytest.LogCaptureFixture) -> None:
+    status, _ = invoke(lambda large: large.table[1] / large.small, [0, 1])
+    assert status["commands"] == {"Large.work": {"calls": 2, "failed": 2, "slow": 1, "aborted": 0, "seconds": 1}}
+    assert not caplog.records
+
+
+def test_aborted_command_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixture) -> None:
+    status, outcome = invoke(print, [5], is_aborted=True)
+    error = decode_refusal(outcome.result)
+    assert isinstance(error, CommandError)
+    assert "aborted after 5 s (ObjectLimits.command_timeout)" in str(error)
+    assert "the stack" in caplog.text
+    assert (outcome.record, status["commands"]["Large.work"]["aborted"]) == (None, 1)

@@ -1,0 +1,302 @@
+"""Deploying other code against existing data."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import field, make_dataclass, replace
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from support.executors import NO_DATA, WRITER, Leader, view_of
+from zmqraft import Replicated, command
+from zmqraft.errors import CommandError
+from zmqraft.replicated import Queue, Table, unknown_fields
+from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node.executor import Proposal, Request
+from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession
+from zmqraft.replicated.peer import catalog_of
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.records import Store, WriteSet
+
+
+def app(version: int = 1, upgrade: Any = None, run: Any = lambda self: None, **attributes: Any) -> Any:
+    """Return an instance of a new class named ``App``, whose command is ``run``."""
+    namespace = {"version": version, "run": command(run), "upgrade": upgrade or Replicated.upgrade}
+    instance = type("App", (Replicated,), namespace)()
+    vars(instance).update(attributes)
+    return instance
+
+
+def stored(*types: type, **attributes: Any) -> Store:
+    """Return the data of version 1."""
+    return Leader(app(**attributes), types=types).store
+
+
+def hold(*fields: Any) -> type:
+    return make_dataclass("Hold", fields)
+
+
+def orphans(objects: Any, store: Store, *types: type) -> list[str]:
+    return migration.orphans(catalog_of(objects, types), store, expects_all_objects=True)
+
+
+# --- without an upgrade -----------------------------------------------------------------------------------------------
+
+
+def test_init_only_provides_new_attributes() -> None:
+    store = stored(price=10, seats=Table({"A1": 1}), inner=app(size=1))
+    store = Leader(app(price=20, seats=Table({"B2": 2}), inner=app(size=2, jobs=Queue([1])), tax=7), store).store
+    Leader(new := app(price=30, seats=Table(), inner=app(size=3, jobs=Queue()), tax=19), store)
+    assert (new.price, new.seats, new.inner.size, new.inner.jobs, new.tax) == (10, {"A1": 1}, 1, [1], 7)
+
+
+def test_same_code_migrates_nothing() -> None:
+    assert not Leader(app(seats=Table({1: 2})), stored(seats=Table({1: 2}))).proposals
+
+
+@pytest.mark.parametrize(
+    ("plain", "cls"),
+    [({-key: [key] for key in range(1100)}, Table), ([*range(1100)], Queue), (deque([1]), Queue), ({}, Table)],
+    ids=["dict", "list", "deque", "empty"],
+)
+def test_conversion_is_chunked_and_survives_any_leader_change(plain: Any, cls: type) -> None:
+    first = Leader(app(data=cls()), before := stored(data=plain))
+    assert max(len(each.writes) for each in first.transactions()) <= 500
+    for store in [before, *(proposal.store for proposal in first.proposals)]:
+        view_of(follower := app(data=cls()), store)
+        leader = Leader(new := app(data=cls()), store)
+        assert leader.store.space("App.data").length == len(plain)
+        for data in (follower.data, new.data):
+            assert (type(data), data, [*data]) == (cls, plain, [*plain])
+
+
+def test_interrupted_conversion_respects_writes_of_old_code() -> None:
+    halfway = Leader(app(data=Table()), stored(data={1: 1, 2: 2})).proposals[-2].store
+    assert halfway.space("App.data").length == 2
+    leader = Leader(old := app(run=lambda self: self.data.pop(1), data={}), halfway)
+    leader.apply(old.run)
+    Leader(new := app(data=Table()), leader.store)
+    assert new.data == {2: 2}
+
+
+def test_commands_and_timers_wait_for_conversion(caplog: pytest.LogCaptureFixture) -> None:
+    def run(self: Any) -> None:
+        self.data[len(self.data)] = self.call_later(1, self.run).id
+
+    old_leader = Leader(old := app(run=run, data=dict.fromkeys(range(1500))))
+    old_leader.apply(old.run)
+    batch = Commands(old_leader.request(OpenSession(), WRITER)[1], 1, None, [old_leader.invocation(old.run)])
+
+    class Interrupted(Leader):
+        def commit(self, proposal: Proposal) -> None:
+            super().commit(proposal)
+            if len(self.proposals) == 1:
+                self.executor.inbox.append(Request(batch, WRITER, None, print, 0))
+
+    due = old_leader.store._replace(time_us=old_leader.store.time_us + 1_000_000)
+    leader = Interrupted(new := app(run=run, data=Table()), due)
+    assert leader.proposals[1].responses[0][2] == [POSTPONED + b"App is being migrated"]
+    leader.pass_time(0.5)
+    assert (len(new.data), leader.store.space(timers.FAILING).length, caplog.messages) == (1502, 0, [])
+
+
+def test_old_code_keeps_working_on_converted_data() -> None:
+    def run(self: Any) -> None:
+        self.data = {**self.data, 3: 4}
+
+    leader = Leader(old := app(run=run, data={}), Leader(app(data=Table()), stored(data={1: 2})).store)
+    leader.apply(old.run)
+    assert (type(old.data), old.data) == (Table, {1: 2, 3: 4})
+
+
+@pytest.mark.parametrize(
+    ("plain", "cls", "message"),
+    [({1}, Table, "holds a set"), (deque([1], maxlen=2), Queue, "holds a deque"), ({1: 1, 1.5: 2}, Table, "float")],
+)
+def test_failed_conversion_keeps_data(plain: Any, cls: type, message: str) -> None:
+    leader = Leader(new := app(data=cls()), stored(data=plain))
+    assert message in leader.executor.failures["App"]
+    assert new.data == plain
+
+
+def test_volatile_default_is_stored_once() -> None:
+    old, new = hold("user"), hold("user", ("code", Any, field(default_factory=uuid4)))
+    store = stored(old, seats=Table((key, old("ada")) for key in range(600)), inner=app(last=[old("bob")]))
+
+    def code() -> Any:
+        return app(seats=Table(), inner=app(last=[]))
+
+    for proposal in Leader(code(), store, types=[new]).proposals:
+        leader = Leader(one := code(), proposal.store, types=[new])
+        view_of(other := code(), leader.store, [new])
+        assert (one.seats, one.inner.last) == (other.seats, other.inner.last)
+    assert len({each.code for each in one.seats.values()}) == 600
+
+
+def test_old_code_never_drops_new_field() -> None:
+    old, new = hold("user"), hold("user", ("paid", bool, False))
+
+    def run(self: Any, in_place: bool) -> None:
+        self.seats[1].user = "bob"
+        self.seats[2] = self.seats.pop(1) if in_place else replace(self.seats.pop(1))
+
+    leader = Leader(code := app(run=run, seats=Table()), stored(new, seats=Table({1: new("ada", True)})), types=[old])
+    with pytest.raises(ValueError, match="would drop the stored field 'paid'"):
+        leader.apply(code.run, False)
+    leader.apply(code.run, True)
+    view_of(code := app(seats=Table()), leader.store, [new])
+    assert code.seats == {2: new("bob", True)}
+
+
+def test_reports_only_orphans_that_hold_data() -> None:
+    old, unused, gone = hold("user"), make_dataclass("Unused", ["name"]), make_dataclass("Gone", [])
+    store = stored(old, unused, gone, seats=Table({1: old("ada")}), other=gone(), inner=app(size=1))
+    assert orphans(app(seats=Table(), other=0, inner=app(size=0)), store, old, gone) == []
+    assert orphans({"Renamed": app()}, store) == ["object App"]
+    assert sorted(orphans(app(seats=Table(), inner=app()), store, hold("owner"))) == [
+        "attribute App.inner.size",
+        "attribute App.other",
+        "class Gone in App",
+        "field Hold.user in App",
+    ]
+
+
+# --- upgrades ---------------------------------------------------------------------------------------------------------
+
+
+def test_each_upgrade_runs_once() -> None:
+    def upgrade(self: Any, old_version: int) -> None:
+        self.steps.append((old_version, type(self).version))
+
+    store = stored(steps=[])
+    for version in (2, 2, 1, 2, 4, 4):
+        store = Leader(code := app(version, upgrade, steps=[]), store).store
+    assert (code.steps, code.version) == ([(1, 2), (2, 4)], 4)
+
+
+def test_new_cluster_needs_no_upgrade() -> None:
+    leader = Leader(code := app(3, lambda *_: 1 / 0), NO_DATA)
+    assert (code.version, leader.executor.failures) == (3, {})
+
+
+def test_upgrade_renames_attribute_and_field() -> None:
+    old, new = hold("user"), hold("owner")
+
+    def upgrade(self: Any, _: int) -> None:
+        self.holds = self.seats
+        del self.seats
+        for each in self.holds.values():
+            each.owner = unknown_fields(each)["user"]
+
+    store = stored(old, seats=Table({2: old("ada"), 1: old("bob")}))
+    store = Leader(code := app(2, upgrade, holds=Table()), store, types=[new]).store
+    assert [*code.holds.items()] == [(2, new("ada")), (1, new("bob"))]
+    assert "App.seats" not in store.spaces
+    assert b"user" not in b"".join(store.parts())
+
+
+def test_upgrade_changes_kinds_of_attributes() -> None:
+    def upgrade(self: Any, _: int) -> None:
+        self.a, self.b, self.c = dict(self.a), Table(enumerate(self.b)), Queue(sorted(self.c))
+        self.d.update(self.d.range(1))
+
+    store = stored(a=Table({1: 2}), b=Queue("x"), c={2, 1}, d={1: 1})
+    Leader(code := app(2, upgrade, a={}, b=Table(), c=Queue(), d=Table()), store)
+    assert isinstance(code.a, dict)
+    assert (code.a, code.b, code.c, type(code.d)) == ({1: 2}, {0: "x"}, [1, 2], Table)
+
+
+def test_nested_object_is_upgraded_first() -> None:
+    inner = app(2, lambda self, _: setattr(self, "size", self.size * 10), size=0)
+    code = app(2, lambda self, _: setattr(self, "seen", self.inner.size), inner=inner, added=app(5, lambda *_: 1 / 0))
+    Leader(code, stored(inner=app(size=1)))
+    assert (code.seen, code.inner.version, code.added.version) == (10, 2, 5)
+
+
+@pytest.mark.parametrize(
+    ("upgrade", "message"),
+    [
+        (lambda self, _: self.seats.clear() or 1 / 0, "ZeroDivisionError"),
+        (lambda self, _: self.seats.update({2: bytes(2000)}), "raise ObjectLimits.upgrade_size"),
+        (lambda self, _: self.seats[1], r"App\.seats\[1\].*owner"),
+    ],
+)
+def test_failed_upgrade_changes_nothing_and_allows_rollback(upgrade: Callable[..., Any], message: str) -> None:
+    old = hold("user")
+    before = stored(old, seats=Table({1: old("ada")}))
+    leader = Leader(new := app(2, upgrade, seats=Table(), tax=1), before, types=[hold("owner")], upgrade_size=1000)
+    with pytest.raises(CommandError, match=rf"not run: App\.upgrade failed, and changed nothing: .*{message}"):
+        leader.apply(new.run)
+    assert (new.version, new.revision) == (1, before.revision)
+    assert Leader(code := app(run=lambda self: self.seats[1].user), leader.store, types=[old]).apply(code.run) == "ada"
+
+
+def test_upgrade_may_exceed_limits_of_commands() -> None:
+    leader = Leader(code := app(2, lambda self, _: self.blobs.extend([bytes(3 << 20)] * 3), blobs=Queue()), stored())
+    assert len(leader.proposals[-1].payloads) > 1
+    assert len(code.blobs) == 3
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_upgrade_waits_for_all_members(is_removed: bool) -> None:
+    leader = Leader(code := app(2), stored(), members="abc")
+    leader.announce("b", app(2))
+    assert leader.call(leader.invocation(code.run)) == POSTPONED + b"the upgrade of App waits for the new code on c"
+    leader.announce("c", app(1))
+    assert leader.call(leader.invocation(code.run)).startswith(POSTPONED)
+    assert (code.version, leader.proposals[-1].successor) == (1, "c")
+    if is_removed:
+        leader.executor.members = "ab"
+    else:
+        leader.announce("c", app(2))
+    leader.apply(code.run)
+    assert code.version == 2
+
+
+def test_old_code_cannot_write_upgraded_data() -> None:
+    leader = Leader(old := app(), Leader(app(2), stored()).store, members="ab")
+    with pytest.raises(CommandError, match="older than the data of App"):
+        leader.apply(old.run)
+    leader.announce("b", app(2))
+    assert leader.call(leader.invocation(old.run)).startswith(POSTPONED)
+    assert leader.proposals[-1].successor == "b"
+
+
+# --- handing over -----------------------------------------------------------------------------------------------------
+
+
+@given(st.lists(st.tuples(st.sets(st.sampled_from("xyz")), st.integers(0, 3)), min_size=2, max_size=5))
+def test_leadership_never_cycles(codes: list[tuple[set[str], int]]) -> None:
+    members, writes = "abcde"[: len(codes)], WriteSet({})
+    for member_id, (names, time_us) in zip(members, codes, strict=True):
+        code = type("App", (Replicated,), {name: command(lambda self: None) for name in names})()
+        manifests.record(writes, member_id, manifests.encode(catalog_of(code)), members, time_us)
+    commands = {member_id: names for member_id, (names, _) in zip(members, codes, strict=True)}
+
+    def walk(*leaders: str) -> None:
+        for name in {*"xyz"} - commands[leaders[-1]]:
+            successor = manifests.successor(writes.spaces, f"App.{name}", leaders[-1], members)
+            if successor is None:
+                assert not any(names >= {name, *commands[leaders[-1]]} for names in commands.values())
+            else:
+                assert successor not in leaders
+                assert name in commands[successor]
+                walk(*leaders, successor)
+
+    for member_id in members:
+        walk(member_id)
+
+
+def test_renamed_command_moves_leadership_only_to_reachable_newer_code() -> None:
+    writes = WriteSet({})
+    for time_us, (member_id, name) in enumerate([("a", "old"), ("b", "new"), ("c", "old")]):
+        code = type("App", (Replicated,), {name: command(lambda self: None)})()
+        manifests.record(writes, member_id, manifests.encode(catalog_of(code)), "abc", time_us)
+    assert manifests.successor(writes.spaces, "App.new", "c", "ab") == "b"
+    assert manifests.successor(writes.spaces, "App.new", "c", "a") is None
+    assert manifests.successor(writes.spaces, "App.old", "b", "ac") is None

@@ -1,0 +1,249 @@
+"""`CallSession`: batches, retries, deadlines, and whether an error says that nothing was changed."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import Future
+from typing import Any
+
+import pytest
+
+from support.session_driver import SECRET, URLS, Driver, Sent
+from zmqraft.constants import DENIED
+from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
+from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.messages import (
+    POSTPONED,
+    RETURNED,
+    SKIPPED,
+    OpenSession,
+    Position,
+    Response,
+    Status,
+    decode_request,
+    refusal,
+)
+from zmqraft.replicated.node.requests import Call, CallSession, Kind
+
+DISK_FULL = refusal(DiskFullError("full"))
+
+
+class Caller(Driver):
+    """A session whose leader is the test."""
+
+    session: CallSession
+
+    def __init__(self) -> None:
+        super().__init__(CallSession([*URLS.items()], SECRET, "1"))
+        self.auto_reply_probes = True
+        self.opened_count = 0
+
+    def call(self, name: str, timeout: float = 100, kind: Kind = Kind.COMMAND, size: int = 0) -> Future[bytes]:
+        call = Call(kind, name, bytes(size), None, self.now + timeout)
+        call.sink = future = Future[bytes]()
+        self.session.submit(call)
+        return future
+
+    def batches(self) -> list[Sent]:
+        """Reply to probes and open sessions. Return the other messages."""
+        batches = []
+        while self.advance(0) or (messages := self.read()):  # type: ignore[func-returns-value]
+            for message in messages:
+                if message.type == b"^":
+                    leader_id = next(key for key, url in URLS.items() if url == message.url)
+                    self.cluster_info(message, leader_id, is_leader=True)
+                elif isinstance(operation(message), OpenSession):
+                    self.opened_count += 1
+                    self.respond(message, Status.OK, b"%12d" % self.opened_count)
+                else:
+                    batches.append(message)
+        return batches
+
+    def batch(self) -> Sent:
+        (batch,) = self.batches()
+        return batch
+
+    def respond(self, message: Sent, status: Status, value: Any = None, index: int = 0) -> None:
+        self.reply_frames(message, Response(status, value, Position(b"", 1, index)).encode())
+
+
+def operation(message: Sent) -> Any:
+    return decode_request(message.type, message.arguments)
+
+
+def names(message: Sent) -> str:
+    return "".join(call[0] for call in operation(message).calls)
+
+
+def error_type(future: Future[bytes]) -> type:
+    return type(future.exception(0))
+
+
+@pytest.fixture
+def caller() -> Caller:
+    return Caller()
+
+
+# --- batches ----------------------------------------------------------------------------------------------------------
+
+
+def test_calls_of_one_iteration_share_a_batch(caller: Caller) -> None:
+    a, cancelled, b = caller.call("a"), caller.call("x"), caller.call("b")
+    cancelled.cancel()
+    batch = caller.batch()
+    assert names(batch) == "ab"
+    caller.respond(batch, Status.OK, [b"\0a", b"\0b"])
+    assert (a.result(0), b.result(0)) == (b"\0a", b"\0b")
+    caller.call("c")
+    assert operation(caller.batch())[:2] == (operation(batch).session_id, 2)
+
+
+@pytest.mark.parametrize("kind", [Kind.COMMAND, Kind.QUERY])
+def test_limits_size_and_number_of_batches(caller: Caller, kind: Kind) -> None:
+    for size in [250_000] * 5 + [0] * 1000:
+        caller.call("a", kind=kind, size=size)
+    batches = caller.batches()
+    assert [len(names(batch)) for batch in batches] == [4, 256, 256, 256]
+    caller.respond(batches[0], Status.OK, [RETURNED] * 4)
+    assert len(names(caller.batch())) == 233
+
+
+def test_resubmits_skipped_calls_at_once_and_postponed_ones_later(caller: Caller) -> None:
+    futures = [caller.call(name) for name in "abcd"]
+    caller.respond(caller.batch(), Status.OK, [RETURNED, POSTPONED, SKIPPED, SKIPPED])
+    caller.call("e")
+    assert [future.done() for future in futures] == [True, False, False, False]
+    assert names(caller.batch()) == "cde"
+    caller.advance(0.11)
+    assert names(caller.batch()) == "b"
+
+
+def test_retry_repeats_the_same_batch(caller: Caller) -> None:
+    caller.call("a")
+    first = caller.batch()
+    caller.call("b")
+    caller.respond(first, Status.LEADERSHIP_LOST, "2")
+    retry, other = caller.batches()
+    assert (retry.url, operation(retry)) == (URLS["2"], operation(first))
+    assert operation(other).session_id != operation(first).session_id
+
+
+def test_replaces_session_that_may_have_expired(caller: Caller) -> None:
+    for _ in range(6):
+        caller.call("a")
+        caller.respond(caller.batch(), Status.OK, [RETURNED])
+        caller.now += 301
+    assert caller.opened_count == 6
+
+
+def test_result_waits_for_local_replica(caller: Caller) -> None:
+    position = Position(b"", 1, 4)
+    caller.session.applied = lambda: position
+    future, hasty = caller.call("a"), caller.call("b", timeout=1)
+    caller.respond(caller.batch(), Status.OK, [RETURNED] * 2, index=5)
+    caller.advance(1)
+    assert (future.done(), error_type(hasty)) == (False, OutcomeUnknownError)
+    position = Position(b"", 1, 5)
+    caller.session.on_applied()
+    assert future.result(0) == RETURNED
+
+
+def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
+    future, submitted = caller.call("a"), []
+    sent = caller.batch()
+    caller.session.post = lambda function: function(caller.now)  # type: ignore[assignment]
+    caller.session.set_route(Route("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
+    ((batch, reply),) = submitted
+    assert batch == operation(sent)
+    reply(Response(Status.OK, [RETURNED]).encode())
+    assert (future.result(0), caller.batches()) == (RETURNED, [])
+
+
+# --- errors -----------------------------------------------------------------------------------------------------------
+
+
+def test_first_attempt_in_expired_session_moves_to_new_one(caller: Caller) -> None:
+    future = caller.call("a")
+    caller.respond(caller.batch(), Status.SESSION_EXPIRED)
+    caller.respond(caller.batch(), Status.OK, [RETURNED])
+    assert (future.result(0), caller.opened_count) == (RETURNED, 2)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "error"),
+    [
+        (Status.NOT_LEADER, Status.REFUSED, DiskFullError),
+        (Status.LEADERSHIP_LOST, Status.REFUSED, OutcomeUnknownError),
+        (Status.LEADERSHIP_LOST, Status.SESSION_EXPIRED, OutcomeUnknownError),
+        (None, Status.SESSION_EXPIRED, OutcomeUnknownError),
+    ],
+)
+def test_refusal_is_definite_unless_earlier_attempt_may_have_run(
+    caller: Caller, first: Status | None, second: Status, error: type
+) -> None:
+    future, batch = caller.call("a"), caller.batch()
+    if first is None:
+        caller.advance(0.5)
+    else:
+        caller.respond(batch, first, "2")
+    caller.respond(caller.batch(), second, DISK_FULL if second is Status.REFUSED else None)
+    assert (error_type(future), caller.batches()) == (error, [])
+
+
+def test_denied_session_fails_waiting_calls(caller: Caller) -> None:
+    future = caller.call("a")
+    caller.advance(0)
+    caller.find_leader()
+    caller.reply_frames(caller.read()[0], DENIED, b"needs the role writer")
+    assert error_type(future) is AccessDeniedError
+
+
+def test_timeout_without_leader_is_definite(caller: Caller) -> None:
+    future, forever = caller.call("a", timeout=1), caller.call("b", timeout=math.inf)
+    caller.advance(0.99)
+    assert not future.done()
+    caller.advance(0.02)
+    assert (error_type(future), forever.done()) == (RequestTimeoutError, False)
+    caller.advance(0.6)
+    assert names(caller.batch()) == "b"
+
+
+@pytest.mark.parametrize(("kind", "error"), [(Kind.COMMAND, OutcomeUnknownError), (Kind.QUERY, RequestTimeoutError)])
+def test_timeout_in_flight_frees_its_slot(caller: Caller, kind: Kind, error: type) -> None:
+    for _ in range(6):
+        future = caller.call("a", 0.1, kind)
+        caller.batch()
+        caller.advance(0.11)
+        assert error_type(future) is error
+
+
+def test_timeout_of_postponed_call_is_definite_and_gives_reason(caller: Caller) -> None:
+    future = caller.call("a", timeout=0.05)
+    caller.respond(caller.batch(), Status.OK, [POSTPONED + b"waits for c"])
+    caller.advance(0.2)
+    assert (error_type(future), caller.batches()) == (RequestTimeoutError, [])
+    assert str(future.exception()) == "a timed out before it was run, so nothing was changed (waits for c)"
+
+
+def test_call_that_timed_out_definitely_is_not_sent_with_its_batch(caller: Caller) -> None:
+    hasty, patient = caller.call("a", timeout=0.1), caller.call("b")
+    caller.respond(caller.batch(), Status.NOT_LEADER, "2")
+    caller.advance(0.11)
+    assert error_type(hasty) is RequestTimeoutError
+    batch = caller.batch()
+    assert names(batch) == "b"
+    caller.respond(batch, Status.OK, [RETURNED])
+    assert patient.result(0) == RETURNED
+
+
+def test_close_fails_calls_in_every_state(caller: Caller) -> None:
+    caller.session.applied = Position
+    futures = [caller.call("unapplied"), caller.call("postponed")]
+    caller.respond(caller.batch(), Status.OK, [RETURNED, POSTPONED])
+    futures.append(caller.call("sent"))
+    caller.batch()
+    futures.append(caller.call("queued"))
+    caller.session.close()
+    futures.append(caller.call("late"))
+    assert [error_type(future) for future in futures] == [ClosedError] * 5
+    assert caller.session.next_time() is None

@@ -1,0 +1,120 @@
+"""The worker thread and its time limit. The tests tell it the time, so no limit depends on their speed."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+from zmqraft.replicated.node.worker import Aborted, Job, Steps, ThreadWorker
+
+TIMEOUT = 60
+LIMIT = 10_000
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+class Runner:
+    """A worker that runs the functions that it is given."""
+
+    def __init__(self) -> None:
+        self.jobs: list[Callable[[], Any]] = []
+        self.outcomes: SimpleQueue[Any] = SimpleQueue()
+        self.started = threading.Event()
+        self.release: SimpleQueue[None] = SimpleQueue()
+        self.worker = ThreadWorker("test", self._steps(), self.outcomes.put)
+
+    def _steps(self) -> Steps[None]:
+        while True:
+            while self.jobs:
+                self.outcomes.put((yield Job(self.jobs.pop(0), LIMIT)))
+            yield math.inf
+
+    def submit(self, *functions: Callable[[], Any]) -> None:
+        self.jobs += functions
+        self.worker.wake()
+
+    def outcome(self) -> Any:
+        return self.outcomes.get(timeout=TIMEOUT)
+
+    def block(self) -> str:
+        # Like a call into native code, this outlasts the interrupt.
+        with contextlib.suppress(BaseException):
+            self.started.set()
+            self.release.get()
+        self.release.get()
+        return "late"
+
+    def unblock(self) -> None:
+        self.release.put(None)
+        self.release.put(None)
+
+    def start_blocking(self, *functions: Callable[[], Any]) -> float:
+        """Return the deadline of the first function, once it runs."""
+        self.submit(*functions)
+        assert self.started.wait(TIMEOUT)
+        deadline = self.worker.check(time.monotonic())
+        assert deadline is not None
+        assert deadline <= time.monotonic() + LIMIT
+        return deadline
+
+
+@pytest.fixture
+def runner() -> Iterator[Runner]:
+    yield (runner := Runner())
+    runner.unblock()
+    runner.worker.stop()
+    wait_until(lambda: runner.worker.check(0) is None)
+    assert runner.outcomes.empty()
+
+
+def test_finished_job_is_never_aborted(runner: Runner) -> None:
+    for number in range(50):
+        runner.submit(lambda number=number: number)  # type: ignore[misc]
+        assert runner.outcome() == number
+        assert runner.worker.check(1e18) == math.inf
+
+
+def test_endless_loop_is_interrupted(runner: Runner) -> None:
+    def spin() -> None:
+        runner.started.set()
+        while True:
+            pass
+
+    runner.worker.check(runner.start_blocking(spin, lambda: "next"))
+    aborted = runner.outcome()
+    assert "in spin" in aborted.stack.splitlines()[0]
+    assert runner.outcome() == "next"
+    wait_until(lambda: runner.worker.check(0) and not runner.worker.abandoned_count)
+
+
+def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> None:
+    runner.worker.check(runner.start_blocking(runner.block, lambda: "next"))
+    assert isinstance(runner.outcome(), Aborted)
+    assert (runner.outcome(), runner.worker.abandoned_count) == ("next", 1)
+    runner.unblock()
+    wait_until(lambda: runner.worker.check(0) and not runner.worker.abandoned_count)
+
+
+def test_stopped_worker_still_enforces_limit_but_does_not_resume(runner: Runner) -> None:
+    deadline = runner.start_blocking(runner.block, lambda: "next")
+    runner.worker.stop()
+    assert runner.worker.check(deadline) is not None
+    assert runner.worker.abandoned_count == 1
+
+
+def test_reports_exception_of_generator() -> None:
+    errors: SimpleQueue[BaseException] = SimpleQueue()
+    ThreadWorker("test", (1 / number for number in [0]), errors.put)
+    assert isinstance(errors.get(timeout=TIMEOUT), ZeroDivisionError)
