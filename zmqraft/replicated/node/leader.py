@@ -359,15 +359,16 @@ class Leader:
     def _poll(self, request: Request, deadline: float | None = None) -> None:
         """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
         assert isinstance(request.operation, ReadEntries)
-        (index, entry_id), (position, store), log = request.operation, self._state, self._engine.log
-        value: Any = None
-        if log.snapshot.index <= index < position.log_index:
+        (index, term), position, log = request.operation, self._state.position, self._engine.log
+        value: Any = ()
+        # The terms differ if a recovery has discarded the replica's last entry.
+        if index > position.log_index or log.term_at(index) != term:
+            value = None
+        elif index < position.log_index:
             value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))
-        elif (index, entry_id) == (position.log_index, store.entry_id):
-            if deadline != -math.inf:
-                self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
-                return
-            value = ()
+        elif deadline != -math.inf:
+            self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
+            return
         self._respond(request, Response(Status.OK, value, position))
 
 

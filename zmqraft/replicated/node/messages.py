@@ -96,10 +96,10 @@ class ReadState(NamedTuple):
 
 
 class ReadEntries(NamedTuple):
-    """Wait briefly for the entries after a state. The value is the packed entries, or None if the log lacks them."""
+    """Wait briefly for the entries after one. The value is the packed entries, or None if the log lacks that one."""
 
     log_index: int
-    entry_id: bytes
+    term: int
 
 
 class ReadTable(NamedTuple):
@@ -169,8 +169,8 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                 return Queries(_decode_calls(calls, body, QUERY_SIZE_MAX))
             case ("ReadState", int(index), None | (str(), bytes()) as cursor):
                 return ReadState(index, cursor)
-            case ("ReadEntries", int(index), bytes(entry_id)) if index >= 0:
-                return ReadEntries(index, entry_id)
+            case ("ReadEntries", int(index), int(term)) if index >= 0:
+                return ReadEntries(index, term)
             case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
                 return ReadTable(space, start, stop)
             case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(wait)):

@@ -429,8 +429,8 @@ class Node:
                 if needs_state or replica.failure is not None:
                     needs_state = not (yield from self._copy_state(replica))
                     continue
-                position, store = replica.state
-                response = yield from self._request(partial(ReadEntries, position.log_index, store.entry_id))
+                position = replica.state.position
+                response = yield from self._request(partial(ReadEntries, position.log_index, position.term))
                 self._contact_at = self.platform.now()
                 needs_state = response.value is None or response.position.origin != position.origin
                 if response.value and not needs_state:
