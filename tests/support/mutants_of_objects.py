@@ -1,7 +1,146 @@
-"""Mutants of replicated objects. `docs/faults.md` has no rows for them."""
+"""Mutants of replicated objects, grouped by the invariants in docs/design.md. `docs/faults.md` has no rows for them."""
 
 from __future__ import annotations
 
-from support.mutant import Mutant
+from support.mutant import Mutant, both, changed
+from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node.clock import LeaderClock
+from zmqraft.replicated.node.executor import Executor
+from zmqraft.replicated.node.leader import Leader
+from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.codec import Scope
+from zmqraft.server.engine.clients.requests import ClientRequests
 
-OBJECTS: tuple[Mutant, ...] = ()
+OBJECTS = (
+    # A write set applies only to the state that it was computed from.
+    Mutant(
+        "objects: the executor starts before an entry of its term is applied",
+        "",
+        both(
+            changed(Member, "_update", " and state.position.term == raft.current_term", ""),
+            changed(Leader, "__init__", "self.term = state.position.term", "self.term = peer.engine.raft.current_term"),
+        ),
+    ),
+    Mutant(
+        "objects: the speculative state survives a refusal",
+        "",
+        changed(Leader, "_append", "self._discard_speculation()", "pass"),
+    ),
+    Mutant(
+        "objects: a replica ignores the leader's checksum",
+        "",
+        changed(entries, "apply", "after.checksum != header.checksum", "False"),
+    ),
+    Mutant(
+        "objects: an observer keeps the history that a recovery has discarded",
+        "",
+        changed(Leader, "_poll", "log.term_at(index) != term", "log.term_at(index) is None"),
+    ),
+    # Nothing uncommitted is visible.
+    Mutant(
+        "objects: a result does not wait for the commit",
+        "",
+        changed(
+            Leader,
+            "_append",
+            "for request, _, _ in proposal.responses:",
+            "for request, *result in proposal.responses:\n"
+            "        self._respond(request, Response(*result, self._state.position))",
+        ),
+    ),
+    Mutant(
+        "objects: a query reads the speculative state",
+        "",
+        changed(
+            Leader, "_query", "(queries, self._state)", "(queries, self._state._replace(store=self._appended_store))"
+        ),
+    ),
+    Mutant(
+        "objects: a read does not confirm the leadership",
+        "",
+        changed(Leader, "_read", "self._engine.begin_read(on_confirmed)", "on_confirmed(0)"),
+    ),
+    Mutant(
+        "objects: a call returns before the local replica includes it",
+        "",
+        changed(CallSession, "_complete", "self.applied is None", "True"),
+    ),
+    # At most once, with the result.
+    Mutant(
+        "objects: the retry of a batch runs again",
+        "",
+        changed(Executor, "_handle", "operation.number == session.number", "False"),
+    ),
+    Mutant(
+        "objects: a retry from an expired session moves to a new one",
+        "",
+        changed(CallSession, "on_response", "rpc.attempts > 1", "False"),
+    ),
+    Mutant(
+        "objects: an idempotency key is forgotten",
+        "",
+        changed(Executor, "_call", "key is not None and outcome.error is None", "False"),
+    ),
+    # Only the leader's executor writes entries, and it stamps the time.
+    Mutant(
+        "objects: a raw update reaches the log",
+        "",
+        changed(
+            ClientRequests,
+            "__init__",
+            "self._refuse_updates if is_exclusive else self._request_update,",
+            "self._request_update,",
+        ),
+    ),
+    Mutant(
+        "objects: one wrong clock advances the cluster time",
+        "",
+        changed(LeaderClock, "read", "clocks[-majority]", "clocks[-1]"),
+    ),
+    Mutant(
+        "objects: a timer fires early",
+        "",
+        changed(Executor, "_run_timers", "(schedule, self._time_us)", "(schedule, self._time_us + 50_000)"),
+    ),
+    Mutant(
+        "objects: a timer stays after it has fired",
+        "",
+        changed(Executor, "_run_command", "timer_id is not None", "False"),
+    ),
+    # User code can only fail its own call.
+    Mutant(
+        "objects: a failed command keeps its writes",
+        "",
+        changed(Executor, "_run_command", "outcome.error is None", "True"),
+    ),
+    Mutant(
+        "objects: an endless command is never aborted",
+        "",
+        changed(Member, "tick", "(check_at := worker.check(now))", "(check_at := math.inf)"),
+    ),
+    # What is written can be read back.
+    Mutant("objects: one mutable value is stored in two places", "", changed(Scope, "encode", "self._seen", "{}")),
+    # Mixed versions are normal.
+    Mutant(
+        "objects: old code drops the fields that it lacks",
+        "",
+        changed(Scope, "encode", "None if self._is_upgrade else self._unknown", "None"),
+    ),
+    Mutant(
+        "objects: leadership moves to any member that has the command",
+        "",
+        changed(manifests, "successor", "leader_id not in best or since[member_id] > since[leader_id]", "True"),
+    ),
+    Mutant(
+        "objects: new code runs on the data before its upgrade",
+        "",
+        changed(Executor, "_obstacle", "self._ages[root] is Age.SAME", "True"),
+    ),
+    Mutant(
+        "objects: an upgrade does not wait for all members",
+        "",
+        changed(migration, "migrate", "lagging_members(definition, spaces(), members)", "False"),
+    ),
+)

@@ -99,7 +99,7 @@ def _plan_kind(kind: str, limits: _Limits, random: Random, seconds: float) -> li
     _, longest, low, high, count_max = limits
     faults = []
     for _ in range(random.randint(1, count_max)):
-        start = random.uniform(0.3, seconds - 1.0)
+        start = random.uniform(0.3, seconds * 0.75)
         if kind in _BOOTSTRAP_KINDS and random.random() < 0.15:
             start = random.uniform(0.0, 0.015)
         # Squaring makes some faults so short that they end before an election does.

@@ -31,7 +31,7 @@ __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 #: The length of the fault phase, in virtual seconds.
 _FAULTS_S = 4.0
 #: The same with replicated objects, which cost more per second.
-_APPLICATION_FAULTS_S = 2.5
+_APPLICATION_FAULTS_S = 2.0
 #: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
 _FAULTS_EXTENSION_S = 10.0
 #: The recovery time limit, in election timeouts.
