@@ -17,7 +17,7 @@ __all__ = ["main"]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. ``arguments`` defaults to ``sys.argv[1:]``."""
     _reserve_standard_streams()
-    if arguments is None and "run" in sys.argv[1:3]:
+    if arguments is None and "run" in sys.argv[1:3] and sys.argv[1] != "lock":
         # Importing the server can take a second, and only then does `run_peer` install its handlers.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: os._exit(0))

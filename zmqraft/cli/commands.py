@@ -24,6 +24,7 @@ _SECTIONS = {
     "Run a cluster": ("demo", "init", "run", "bootstrap"),
     "Monitor": ("status", "top", "doctor"),
     "Read and write": ("kv", "log", "console"),
+    "Coordinate": ("lock", "locks"),
     "Administer": ("member", "keys", "data"),
 }
 #: Raised by click 8.2 and later for a group without a subcommand. Older versions print the help themselves.

@@ -1,0 +1,66 @@
+"""``zmqraft locks``: inspect and break distributed locks."""
+
+from __future__ import annotations
+
+import click
+
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
+from zmqraft.cli.output import Output
+from zmqraft.replicated import Client, LockRequest
+from zmqraft.replicated.recipes.locks import check_text
+
+_COLUMNS = ("name", "state", "token", "label", "key", "ttl", "since")
+
+
+def _check_name(ctx: click.Context, param: click.Parameter, name: str | None) -> str | None:
+    try:
+        if name is not None:
+            check_text("name", name)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    return name
+
+
+@click.group(cls=OrderedGroup)
+def locks() -> None:
+    """Inspect and break distributed locks."""
+
+
+@locks.command("list")
+@json_option
+@click.argument("name", required=False, callback=_check_name)
+@cluster_options
+def list_locks(cluster: ClusterAddress, name: str | None, as_json: bool) -> None:
+    """List the holders and waiters of all locks, or of NAME.
+
+    Waiters are listed in the order in which they will get the lock.
+    """
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        rows = [_row(request) for each in client.locks(name).values() for request in (each.holder, *each.waiters)]
+    output = Output()
+    if as_json:
+        for row in rows:
+            output.json(dict(zip(_COLUMNS, row, strict=True)))
+    elif rows:
+        output.table([column.upper() for column in _COLUMNS], [[str(cell) or "-" for cell in row] for row in rows])
+
+
+@locks.command("break")
+@click.argument("name", callback=_check_name)
+@cluster_options
+def break_lock(cluster: ClusterAddress, name: str) -> None:
+    """Take the lock NAME away from its holder.
+
+    The holder's renewals are refused. The next waiter gets the lock once the holder has released it, or its lease has
+    expired. Requires the admin role. Exits with 1 if the lock is free.
+    """
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        if (holder := client.break_lock(name)) is None:
+            raise click.ClickException(f"the lock {name!r} is not held")
+    Output().line(f"broke the lock of {holder.label} (token {holder.token}); it expires within {holder.ttl:g} s")
+
+
+def _row(request: LockRequest) -> tuple[str | float, ...]:
+    state = "broken" if request.is_broken else "held" if request.is_held else "waiting"
+    since = request.since.isoformat(timespec="seconds")
+    return request.name, state, request.token, request.label, request.key_name, request.ttl, since
