@@ -10,13 +10,14 @@ import copy
 import math
 import time
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from random import Random
-from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, ParamSpec, Self, TypeAlias, TypeVar, cast
 
 from zmqraft.errors import ClosedError, CommandError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import encode_arguments, hash_key
+from zmqraft.replicated.locks import TTL
 from zmqraft.replicated.node import manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
@@ -25,6 +26,7 @@ from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status, decode_result
 from zmqraft.replicated.node.worker import Job
 from zmqraft.replicated.peer import catalog_of
+from zmqraft.replicated.recipes.locks import LOCKS, check_ttl
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.objects import BoundCommand, path_of, source_of
@@ -32,15 +34,15 @@ from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.transaction import SIZE_MAX
 from zmqraft.replicated.store.view import View
 
-__all__ = ["Replicas", "SimulatedPeer"]
+__all__ = ["Replicas", "SimulatedLease", "SimulatedPeer"]
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 _TERM: Final = 1
 _ENTRY_SIZE_MAX: Final = 1024 * 1024
-#: While there are leases, time passes in steps of this many microseconds, since the uptime ignores longer ones.
-_LEASE_STEP_US: Final = 250_000
+#: A lease needs no renewal: it lasts this many seconds of uptime, which counts a jump of the clocks as a stall.
+_LEASE_TTL: Final = 365 * 86400
 _CALLER: Final = Caller("", "test", KeyRole.PEER)
 
 
@@ -96,8 +98,6 @@ class InlineLeader:
         while self.wall_us < end_us:
             # Skip the sweeps in between, so that a year passes as fast as a minute.
             stop_us = min(end_us, timers.next_due_us(self.store.space(timers.SCHEDULE)))
-            if self.store.space(timers.EXPIRY).length:
-                stop_us = min(stop_us, self.wall_us + _LEASE_STEP_US)
             self.wall_us = max(int(stop_us), self.wall_us + 1)
             self.run()
 
@@ -115,6 +115,16 @@ class InlineLeader:
             if status is Status.OK:
                 return cast(bytes, results[0])
             self._session = self.request(OpenSession())[1], 0
+
+
+class SimulatedLease(NamedTuple):
+    """The result of `SimulatedPeer.lease`.
+
+    Attributes:
+        id: The id of the lease, for `KeyValue.put` and `Replicated.call_on_lease_end`.
+    """
+
+    id: int
 
 
 class SimulatedPeer:
@@ -176,7 +186,8 @@ class SimulatedPeer:
             TypeError: ``command`` is not a command of this peer's objects, or an argument is not supported.
         """
         self._check()
-        if not isinstance(command, BoundCommand) or source_of(command.target) is not self._view:
+        given: object = command
+        if not isinstance(given, BoundCommand) or source_of(given.target) is not self._view:
             raise TypeError(f"apply() needs a @command of one of this peer's objects, not {command!r}")
         codec = self._leader.services.catalog.definitions[path_of(command.target).partition(".")[0]].codec
         arguments = encode_arguments(codec, command.name, command.method.bind(args, kwargs), SIZE_MAX)
@@ -192,6 +203,38 @@ class SimulatedPeer:
         other = copy.copy(self)
         other._key = self._key if idempotency_key is None else hash_key(idempotency_key)
         return other
+
+    @contextlib.contextmanager
+    def lease(self, *, ttl: float = TTL) -> Iterator[SimulatedLease]:
+        """Hold a lease during a ``with`` block, like `Peer.lease`.
+
+        When the block ends, the commands of `Replicated.call_on_lease_end` run, as after a crash of the holder.
+
+        Args:
+            ttl: The duration in seconds. It is only validated, since the lease counts as renewed.
+
+        Yields:
+            The lease.
+
+        Raises:
+            CommandError: A timer has failed, as for `pass_time`.
+        """
+        check_ttl(ttl)
+        lease = SimulatedLease(self._leader.store.revision + 1)
+        self._call_locks("grant", lease=lease.id, ttl=_LEASE_TTL)
+        try:
+            yield lease
+        finally:
+            peer = self
+            while peer._replacements:
+                peer = peer._replacements[0]
+            peer._call_locks("release", lease=lease.id)
+        peer.pass_time(0)
+
+    def _call_locks(self, method: str, **arguments: object) -> None:
+        self._check()
+        codec = self._leader.services.catalog.definitions[LOCKS].codec
+        decode_result(codec, self._leader.call((f"{LOCKS}.{method}", None, codec.encode(arguments))))
 
     def refresh(self) -> None:
         """Do nothing, since the objects are always up to date. For code that expects a `Peer`."""

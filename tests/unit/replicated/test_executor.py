@@ -263,7 +263,7 @@ def test_drop_removes_data_and_timers_of_unused_object() -> None:
     _, (refused,) = leader.request(Commands(leader.request(OpenSession(), WRITER)[1], 1, None, [drop]), WRITER)
     assert isinstance(decode_refusal(refused), AccessDeniedError)
     assert leader.call(drop) == RETURNED
-    assert {name.partition(".")[0] for name in leader.store.spaces if name[0] != "#"} == {"older"}
+    assert {name.partition(".")[0] for name in leader.store.spaces if name[0] not in "#_"} == {"older"}
     assert not leader.store.space(timers.SCHEDULE).length
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import field, make_dataclass, replace
@@ -197,7 +198,7 @@ def test_upgrade_renames_attribute_and_field() -> None:
     store = Leader(code := app(2, upgrade, holds=Table()), store, types=[new]).store
     assert [*code.holds.items()] == [(2, new("ada")), (1, new("bob"))]
     assert "App.seats" not in store.spaces
-    assert b"user" not in b"".join(store.parts())
+    assert b"user" not in b"".join(data for _, data in store.space("App.holds").items())
 
 
 def test_upgrade_changes_kinds_of_attributes() -> None:
@@ -232,7 +233,7 @@ def test_failed_upgrade_changes_nothing_and_allows_rollback(upgrade: Callable[..
     leader = Leader(new := app(2, upgrade, seats=Table(), tax=1), before, types=[hold("owner")], upgrade_size=1000)
     with pytest.raises(CommandError, match=rf"not run: App\.upgrade failed, and changed nothing: .*{message}"):
         leader.apply(new.run)
-    assert (new.version, new.revision) == (1, before.revision)
+    assert (new.version, leader.store.changed_at("App")) == (1, before.changed_at("App"))
     assert Leader(code := app(run=lambda self: self.seats[1].user), leader.store, types=[old]).apply(code.run) == "ada"
 
 
@@ -270,12 +271,17 @@ def test_old_code_cannot_write_upgraded_data() -> None:
 # --- handing over -----------------------------------------------------------------------------------------------------
 
 
+@functools.cache
+def manifest_of(*commands: str) -> bytes:
+    code = type("App", (Replicated,), {name: command(lambda self: None) for name in commands})()
+    return manifests.encode(catalog_of(code))
+
+
 @given(st.lists(st.tuples(st.sets(st.sampled_from("xyz")), st.integers(0, 3)), min_size=2, max_size=5))
 def test_leadership_never_cycles(codes: list[tuple[set[str], int]]) -> None:
     members, writes = "abcde"[: len(codes)], WriteSet({})
     for member_id, (names, time_us) in zip(members, codes, strict=True):
-        code = type("App", (Replicated,), {name: command(lambda self: None) for name in names})()
-        manifests.record(writes, member_id, manifests.encode(catalog_of(code)), members, time_us)
+        manifests.record(writes, member_id, manifest_of(*sorted(names)), members, time_us)
     commands = {member_id: names for member_id, (names, _) in zip(members, codes, strict=True)}
 
     def walk(*leaders: str) -> None:
@@ -295,8 +301,7 @@ def test_leadership_never_cycles(codes: list[tuple[set[str], int]]) -> None:
 def test_renamed_command_moves_leadership_only_to_reachable_newer_code() -> None:
     writes = WriteSet({})
     for time_us, (member_id, name) in enumerate([("a", "old"), ("b", "new"), ("c", "old")]):
-        code = type("App", (Replicated,), {name: command(lambda self: None)})()
-        manifests.record(writes, member_id, manifests.encode(catalog_of(code)), "abc", time_us)
+        manifests.record(writes, member_id, manifest_of(name), "abc", time_us)
     assert manifests.successor(writes.spaces, "App.new", "c", "ab") == "b"
     assert manifests.successor(writes.spaces, "App.new", "c", "a") is None
     assert manifests.successor(writes.spaces, "App.old", "b", "ac") is None

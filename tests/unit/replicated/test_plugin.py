@@ -8,7 +8,7 @@ import pytest
 
 from zmqraft import Replicated, command
 from zmqraft.errors import ClosedError, CommandError
-from zmqraft.replicated import Table
+from zmqraft.replicated import KeyValue, Table
 from zmqraft.testing.replicas import Replicas
 
 
@@ -94,6 +94,16 @@ def test_failing_timer_fails_the_test(replicas: Replicas) -> None:
     peer.apply(office.release, "A1")
     with pytest.raises(CommandError, match=r"timer for Office\.release failed .* KeyError: 'A1' at .*test_plugin\.py"):
         peer.pass_time(601)
+
+
+def test_lease_lasts_until_its_block_ends(replicas: Replicas) -> None:
+    peer = replicas(kv := KeyValue())
+    with peer.lease(ttl=1) as lease:
+        peer.apply(kv.put, "service", "url", lease=lease.id)
+        peer.pass_time(1e9)
+        peer.deploy(kv := KeyValue())
+        assert "service" in kv
+    assert "service" not in kv
 
 
 def test_deploy_upgrades_data_and_keeps_timers(replicas: Replicas) -> None:

@@ -47,7 +47,7 @@ class Caller(Driver):
     def batches(self) -> list[Sent]:
         """Reply to probes and open sessions. Return the other messages."""
         batches = []
-        while self.advance(0) or (messages := self.read()):  # type: ignore[func-returns-value]
+        while self.advance(0) or (messages := self.read()):
             for message in messages:
                 if message.type == b"^":
                     leader_id = next(key for key, url in URLS.items() if url == message.url)
@@ -151,7 +151,7 @@ def test_result_waits_for_local_replica(caller: Caller) -> None:
 def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
     future, submitted = caller.call("a"), []
     sent = caller.batch()
-    caller.session.post = lambda function: function(caller.now)  # type: ignore[assignment]
+    caller.session.post = lambda function: function(caller.now)
     caller.session.set_route(Route("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
     ((batch, reply),) = submitted
     assert batch == operation(sent)

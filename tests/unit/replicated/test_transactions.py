@@ -148,7 +148,7 @@ def test_draft_is_revoked_after_its_command(lab: Lab) -> None:
         with pytest.raises(RuntimeError, match="command that has ended"):
             use()
         with pytest.raises(RuntimeError, match="command that has ended"):
-            lab.run(lambda _, use=use: use())  # type: ignore[misc]
+            lab.run(lambda _, use=use: use())
     assert lab.run(lambda app: app.value) == [1]
 
 

@@ -81,7 +81,7 @@ def runner() -> Iterator[Runner]:
 
 def test_finished_job_is_never_aborted(runner: Runner) -> None:
     for number in range(50):
-        runner.submit(lambda number=number: number)  # type: ignore[misc]
+        runner.submit(lambda number=number: number)
         assert runner.outcome() == number
         assert runner.worker.check(1e18) == math.inf
 
