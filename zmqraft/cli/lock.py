@@ -83,9 +83,13 @@ def lock(
 def _run(lock: Lock, ttl: float, command: tuple[str, ...]) -> int:
     """Run a command under a supervisor, and return its exit status once all its processes have ended."""
     signals: deque[int] = deque()
-    # A terminal sends Ctrl-C to the command too, and a second one often means "abort the cleanup".
-    supervisor.handle_signals("SIGINT SIGQUIT", lambda number, _: _is_in_foreground() or signals.append(number))
-    supervisor.handle_signals("SIGHUP SIGTERM", lambda number, _: signals.append(number))
+
+    def forward(number: int, _frame: object) -> None:
+        # A terminal sends Ctrl-C to the command too, and a second one often means "abort the cleanup".
+        if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
+            signals.append(number)
+
+    supervisor.handle_signals("SIGHUP SIGINT SIGQUIT SIGTERM", forward)
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     arguments = [sys.executable, "-I", "-S", supervisor.__file__, str(reader), str(ttl), *command]

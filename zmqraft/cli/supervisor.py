@@ -32,7 +32,7 @@ _STATUS_NOT_FOUND: Final = 127
 
 #: The fractions of the ttl before the expiry at which to send SIGTERM and SIGKILL.
 _TERMINATE_AT: Final = 0.2
-_KILL_AT: Final = 0.05
+_KILL_AT: Final = 0.1
 #: Seconds between checks of the clock and the children.
 _INTERVAL: Final = 0.01
 _PR_SET_PDEATHSIG: Final = 1

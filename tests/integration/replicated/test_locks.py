@@ -134,6 +134,22 @@ def test_waiters_get_lock_in_order(peers: Peers, peer: Peer, name: str) -> None:
     assert order == [*"cab"]
 
 
+def test_holder_and_waiter_survive_leader_change(tmp_path: Path) -> None:
+    peers, leaders = {peer_id: free_url() for peer_id in "abc"}, list[str | None]()
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+        members = {me: Peer(me, peers, [], data_dir=tmp_path, secret="s", wait=False) for me in peers}
+        for member in members.values():
+            member.on("leader", lambda leader_id, _: leaders.append(leader_id))
+            stack.enter_context(member)
+        client = stack.enter_context(Client(peers, secret="s", timeout=WAIT_TIMEOUT_S))
+        with client.lock("job", ttl=TTL) as first:
+            waiting = pool.submit(stack.enter_context, client.lock("job", ttl=TTL))
+            wait_for(lambda: client.locks()["job"].waiters, "the waiter")
+            members[[*filter(None, leaders)][-1]].close()
+            assert client.locks()["job"].holder.token == first.token
+        assert waiting.result(WAIT_TIMEOUT_S).token > first.token
+
+
 def test_blocking_holder_learns_of_close(peers: Peers, name: str) -> None:
     with Client(peers, secret="s") as client:
         with pytest.raises(LeaseLostError, match="closed"), client.lock(name, ttl=TTL) as lock:  # noqa: PT012

@@ -337,11 +337,14 @@ def test_cancelled_attempt_leaves_lock_free(cluster: Cluster, steps: int) -> Non
     process = cluster.lock()
     cluster.run(steps * STEP)
     process.resume(KeyboardInterrupt())
-    cluster.run(0.5)
+    cluster.run_until(lambda: process.error, 1)
     assert isinstance(process.error, KeyboardInterrupt)
-    assert cluster.is_empty()
     assert not process.session.on_close
     assert not process.session.sleeping
+    # The application may close its client at once.
+    process.close()
+    cluster.run(0.5)
+    assert cluster.is_empty()
 
 
 def test_closing_ends_holding_and_waiting(cluster: Cluster) -> None:
