@@ -31,7 +31,7 @@ OBJECTS = (
     Mutant(
         "objects: a replica ignores the leader's checksum",
         "",
-        changed(entries, "apply", "after.checksum != header.checksum", "False"),
+        changed(entries, "apply", "checksum != header.checksum", "False"),
     ),
     Mutant(
         "objects: an observer keeps the history that a recovery has discarded",

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from zmqraft.replicated.store.collections import Queue
+from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 from zmqraft.testing.simulator.runner import current_worker
 
 ACCOUNTS: Final = "abc"
 OPENING_BALANCE: Final = 10
+RECENT_COUNT: Final = 3
 
 
 @dataclass
@@ -56,6 +57,8 @@ class Bank(Replicated):
     def __init__(self) -> None:
         self.accounts: Any = {name: Account(OPENING_BALANCE) for name in ACCOUNTS}
         self.journal: Queue[Event] = Queue()
+        #: The tokens of the last few events, by their number. This is for watches.
+        self.recent: Table[int, UUID] = Table()
         self.timer: Timer | None = None
 
     @query
@@ -71,6 +74,8 @@ class Bank(Replicated):
         self.journal.append(
             event := Event(kind, call, details, self.CODE, self.version, *stamps, process.wall_seconds())
         )
+        self.recent[before.length + 1] = event.token
+        self.recent.pop(before.length + 1 - RECENT_COUNT, None)
         return before, event
 
     @command
@@ -89,11 +94,13 @@ class Bank(Replicated):
         return self._record("note", call)
 
     @command
-    def set_timer(self, call: int, delay: float, cancels_previous: bool) -> tuple[Audit, Event]:
-        """Schedule `ring`."""
+    def set_timer(self, call: int, delay: float, cancels_previous: bool, lease: int = 0) -> tuple[Audit, Event]:
+        """Schedule `ring`, after a delay or for the end of a lease."""
         is_cancelled = cancels_previous and self.timer is not None and self.timer.cancel()
-        self.timer = self.call_later(delay, self.ring, call)
-        return self._record("set_timer", call, delay, cancels_previous, is_cancelled)
+        self.timer = (
+            self.call_on_lease_end(lease, self.ring, call) if lease else self.call_later(delay, self.ring, call)
+        )
+        return self._record("set_timer", call, delay, cancels_previous, is_cancelled, lease)
 
     @command
     def ring(self, call: int) -> None:

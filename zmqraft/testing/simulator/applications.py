@@ -5,12 +5,11 @@ Everything above the sockets and threads is the real code. `ObjectHistory` check
 
 from __future__ import annotations
 
-import copy
-import functools
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -18,103 +17,42 @@ from typing import Any, Final
 from unittest import mock
 
 from zmqraft import constants
-from zmqraft.client.arguments import ClientOptions
 from zmqraft.errors import (
-    CommandError,
     ConfigurationError,
-    DiskFullError,
+    LeaseLostError,
     OutcomeUnknownError,
-    ReplicaFailedError,
-    RequestTimeoutError,
     StorageError,
 )
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.replicated.calls import CallerBase
-from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.node import manifests
+from zmqraft.replicated.node import leader, manifests, watches
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig, SessionDriver
+from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.node.replica import Replica
-from zmqraft.replicated.node.requests import Call, CallSession
-from zmqraft.replicated.peer import PeerBase, catalog_of
-from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import EMPTY, Store
 from zmqraft.server.runtime import offline
-from zmqraft.testing.simulator import app_v1, app_v2
+from zmqraft.testing.simulator import app_v1
+from zmqraft.testing.simulator.callers import (
+    CODE,
+    LATEST,
+    REFUSALS,
+    Application,
+    SimulatedObjectClient,
+    SimulatedObjectPeer,
+    StepwiseObjectPeer,
+    new_catalog,
+    shared_catalog,
+)
 from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
+from zmqraft.testing.simulator.coordination import Coordination
 from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.fault_plan import Fault
 from zmqraft.testing.simulator.object_history import ObjectHistory
 from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.runner import Process, SimulatedSignal
+from zmqraft.testing.simulator.runner import Process
 
-#: The application's classes, by code version.
-_CODE: Final[dict[int, type[app_v1.Bank]]] = {cls.CODE: cls for cls in (app_v1.Bank, app_v2.Bank, app_v2.UpgradedBank)}
-_LATEST: Final = max(_CODE)
 #: The time limit for each step of the recovery once the cluster is healthy, in seconds.
 _RECOVERY_SECONDS: Final = 30.0
-#: The errors which promise that a call has changed nothing, unless they are an `OutcomeUnknownError`.
-_REFUSALS: Final = (CommandError, DiskFullError, ReplicaFailedError, RequestTimeoutError)
-
-
-@functools.cache
-def _shared_catalog(code: int) -> Catalog:
-    return catalog_of({"Bank": _CODE[code]()}, [app_v1.Account if code == 1 else app_v2.Account])
-
-
-def _new_catalog(code: int) -> Catalog:
-    """Return a catalog with new instances. The rest is shared, because it takes milliseconds to build."""
-    catalog = copy.copy(_shared_catalog(code))
-    catalog.instances = {path: type(instance)() for path, instance in catalog.instances.items()}
-    return catalog
-
-
-# --- the API, without threads or an event loop ------------------------------------------------------------------------
-
-
-class _Caller(CallerBase):
-    process: Process
-
-    async def _send(self, call: Call) -> Any:
-        future: Future[Any] = Future()
-        call.sink, signal = future, self._new_signal()
-        future.add_done_callback(lambda _: signal.set())
-        self._channel.driver.call(partial(self._channel.session.submit, call))
-        await signal.wait()
-        return future.result()
-
-    def _new_signal(self) -> SimulatedSignal:
-        return SimulatedSignal(self.process)
-
-
-class _Peer(PeerBase, _Caller):
-    """Like the blocking `Peer` and `Observer`."""
-
-    def __init__(self, process: Process, node: Node) -> None:
-        self.process = process
-        self._attach(node, False, None)
-        node.claim_start()
-        self._channel.open(process.start_driver(self._channel.session))
-
-
-class _StepwisePeer(_Peer):
-    """Like the asyncio versions."""
-
-    _is_stepwise = True
-
-
-class _Client(ClientBase, _Caller):
-    def __init__(self, process: Process, peers: Mapping[str, str]) -> None:
-        self.process = process
-        super().__init__(peers, secret=SECRET)
-        self._object = "Bank"
-
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
-        return self.process.start_driver(session)
-
-    def _codec_of(self, owner: type[Any]) -> Any:
-        return _shared_catalog(owner.CODE).definitions["Bank"].codec
 
 
 class _RaftPeer:
@@ -144,22 +82,6 @@ class _RaftPeer:
         return self._peer.compactor.request(force=force, install=False)
 
 
-@dataclass(eq=False)
-class _Application:
-    """A process that runs the application."""
-
-    process: Process
-    code: int
-    #: A `_Peer` or a `_Client`, and the instance or the class whose commands it calls.
-    caller: Any
-    bank: Any
-    node: Node | None
-    #: The number of events that local reads must include, or None while they may show a discarded history.
-    seen: int | None = 0
-    #: The number of calls in flight.
-    pending: int = 0
-
-
 @dataclass(frozen=True)
 class _Call:
     number: int
@@ -174,7 +96,7 @@ class Applications:
     def __init__(self, cluster: SimulatedCluster, faults: list[Fault]) -> None:
         self._cluster = cluster
         self._random = random = Random(f"{cluster.seed} applications")
-        self.history = ObjectHistory(_shared_catalog(_LATEST))
+        self.history = ObjectHistory(shared_catalog(LATEST))
         #: Starts a stopped peer.
         self.start_peer: Callable[[str], None] = cluster.start
         #: How often each notable thing has happened.
@@ -186,20 +108,23 @@ class Applications:
             session_count=random.choice((3, 10_000, 10_000)),
             history_size=random.choice((2000, 2**25)),
         )
-        self._think_seconds = random.choice((0.04, 0.07, 0.15))
+        self._think_seconds = random.choice((0.05, 0.08, 0.15))
+        # The probabilities that an operation takes a lease or starts a watch. Most runs save the time.
+        self._lease_rate, self._watch_rate = random.choice((0, 0, 0, 0.3)), random.choice((0, 0, 0, 0.2))
         first = random.choice(((1,), (1,), (1, 2), (1, 2), (2,)))
         #: The code version with which each peer starts next, and the peers that have ever run the latest one.
         self._codes = {peer_id: random.choice(first) for peer_id in cluster.ids}
         self._upgraded: set[str] = set()
-        self._all: list[_Application] = []
-        self._members: dict[str, _Application] = {}
-        self._taking_over: tuple[_Application, Member] | None = None
+        self._all: list[Application] = []
+        self._members: dict[str, Application] = {}
+        self._taking_over: tuple[Application, Member] | None = None
         self._numbers = itertools.count(1)
         self._keyed_calls: list[_Call] = []
         # The code versions to which leaders have handed over since the last deploy.
         self._handovers: list[int] = []
         self._is_calling = True
-        self._is_recovered = False
+        self._coordination = Coordination(cluster, self.history, self.counts)
+        self._exit_stack = ExitStack()
         cluster.make_machine = self._make_member
         cluster.apply_handler = self._on_apply
 
@@ -208,13 +133,17 @@ class Applications:
     def start(self) -> None:
         """Start the processes that are not members, and the workload."""
         random = self._random
-        for kind in ("client", *random.sample(("client", "observer", "observer", "standby", "standby"), 2)):
+        for kind in random.sample(("client", "client", "observer", "standby"), 2):
             self._start_remote(kind)
         self._cluster.call_at(0.0, self._next_operation)
+        if random.random() < 0.5:
+            # Tiny pages split the contents and the changes of a watch.
+            for module in (leader, watches):
+                self._exit_stack.enter_context(mock.patch.object(module, "PAGE_SIZE", 1))
         self._cluster.clients["raw"] = lambda peer_id, frames: None
 
     @property
-    def _alive(self) -> list[_Application]:
+    def _alive(self) -> list[Application]:
         return [app for app in self._all if app.process.is_alive]
 
     def _new_process(self, kind: str, host: SimulatedPeer) -> Process:
@@ -227,8 +156,8 @@ class Applications:
         host = cluster.peers[self._random.choice(cluster.ids)]
         process, code = self._new_process(kind, host), self._code_of(host.id)
         if kind == "client":
-            client = _Client(process, {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids})
-            self._all.append(_Application(process, code, client, _CODE[code], None))
+            client = SimulatedObjectClient(process, {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids})
+            self._all.append(Application(process, code, client, CODE[code], None, [*cluster.ids]))
         else:
             node = self._add_node(process, code, is_observer=kind == "observer").node
             assert node is not None
@@ -237,7 +166,7 @@ class Applications:
     def _code_of(self, peer_id: str) -> int:
         return self._codes.setdefault(peer_id, self._codes["1"])
 
-    def _add_node(self, process: Process, code: int, *, is_observer: bool = False) -> _Application:
+    def _add_node(self, process: Process, code: int, *, is_observer: bool = False) -> Application:
         host, cluster = process.host, self._cluster
 
         def open_peer(member: Member, stopped: Callable[[], bool]) -> _RaftPeer:
@@ -251,12 +180,12 @@ class Applications:
             config = NodeConfig("observer", {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids}, SECRET)
         else:
             config = NodeConfig(host.id, dict(host.settings.peer_urls), SECRET, open_peer, limits=self._limits)
-        node = Node(config, _new_catalog(code), process)
-        caller = self._random.choice((_Peer, _StepwisePeer))(process, node)
-        self._all.append(app := _Application(process, code, caller, node.catalog.instances["Bank"], node))
+        node = Node(config, new_catalog(code), process)
+        caller = self._random.choice((SimulatedObjectPeer, StepwiseObjectPeer))(process, node)
+        self._all.append(app := Application(process, code, caller, node.catalog.instances["Bank"], node, config.peers))
         return app
 
-    def _take_over(self, app: _Application, member: Member) -> None:
+    def _take_over(self, app: Application, member: Member) -> None:
         host, self._taking_over = app.process.host, (app, member)
         try:
             self.start_peer(host.id)
@@ -284,7 +213,7 @@ class Applications:
             process.call_later(0.0, app.node.start)
         self._members[peer.id] = app
         self._handovers.clear()
-        if app.code == _LATEST:
+        if app.code == LATEST:
             self._upgraded.add(peer.id)
         app.process.call_later(0.0, partial(self._watch_handovers, app))
         return member
@@ -293,6 +222,7 @@ class Applications:
         """End all processes. The cluster must not run afterwards."""
         for app in self._all:
             app.process.close()
+        self._exit_stack.close()
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -349,10 +279,14 @@ class Applications:
             # Operations that start together share a batch.
             for _ in range(random.choice((1, 1, 1, 3))):
                 is_read = random.random() < 0.35
-                self._spawn(app, self._read if is_read else partial(self._call, call=self._draw_call(app)))
+                app.spawn(self._read if is_read else partial(self._call, call=self._draw_call(app)))
+            if random.random() < self._lease_rate:
+                app.spawn(partial(self._coordination.hold, work=partial(self._set_lease_timer, app)))
+            if random.random() < self._watch_rate:
+                self._coordination.start_watch(app)
         cluster.call_at(cluster.now + random.expovariate(1 / self._think_seconds), self._next_operation)
 
-    def _draw_call(self, app: _Application) -> _Call:
+    def _draw_call(self, app: Application) -> _Call:
         random = self._random
         if self._keyed_calls and random.random() < 0.15:
             return random.choice(self._keyed_calls[-4:])
@@ -372,64 +306,56 @@ class Applications:
             self._keyed_calls.append(call)
         return call
 
-    def _spawn(self, app: _Application, operation: Callable[[_Application], Awaitable[object]]) -> None:
-        async def run() -> None:
-            await operation(app)
-            app.pending -= 1
+    async def _set_lease_timer(self, app: Application, lease_id: int) -> None:
+        await self._call(app, _Call(next(self._numbers), "set_timer", (0.0, False, lease_id)))
 
-        app.pending += 1
-        app.process.spawn(run())
-
-    def _caller(self, app: _Application, key: str | None = None) -> Any:
+    def _caller(self, app: Application, key: str | None = None) -> Any:
         return app.caller.options(timeout=self._random.choice((0.05, 0.4, 1.5, 1.5)), idempotency_key=key)
 
-    def _note(self, app: _Application, text: str) -> None:
-        self._cluster.trace.note(self._cluster.now, f"{app.process.name}: {text}")
-
-    async def _call(self, app: _Application, call: _Call) -> bool:
+    async def _call(self, app: Application, call: _Call) -> bool:
         """Make a call, check its outcome, and return whether it has succeeded."""
-        history, was_recovered, length = self.history, self._is_recovered, self.history.length
+        history, was_recovered, length = self.history, self.history.is_recovered, self.history.length
         caller = self._caller(app, str(call.number) if call.has_key else None)
         history.on_attempt(call.number)
-        self._note(app, f"calls {call}")
+        app.note(f"calls {call}")
         try:
             before, event = await caller._apply(getattr(app.bank, call.name), (call.number, *call.arguments), {})
         except OutcomeUnknownError:
-            self._note(app, f"call {call.number} has an unknown outcome")
+            app.note(f"call {call.number} has an unknown outcome")
             self.counts["unknown outcomes"] += 1
             return False
-        except (*_REFUSALS, ValueError) as error:
-            self._note(app, f"call {call.number} fails with {type(error).__name__}")
+        except (*REFUSALS, LeaseLostError, ValueError) as error:
+            app.note(f"call {call.number} fails with {type(error).__name__}")
             history.on_failure(call.number, error)
-            if isinstance(error, ValueError) and call.name != "alias" and was_recovered == self._is_recovered:
+            if isinstance(error, ValueError) and call.name != "alias" and was_recovered == history.is_recovered:
                 history.check_read(f"the exception of call {call.number}", error.args[0], length)
             return False
-        self._note(app, f"call {call.number} returns revision {event.revision}")
+        app.note(f"call {call.number} returns revision {event.revision}")
         self.counts["successful calls"] += 1
-        if was_recovered == self._is_recovered:
+        if was_recovered == history.is_recovered:
             history.on_result(call.number, before, event)
             if app.node is not None:
                 self._read_locally(app, before.length + 1)
         return True
 
-    async def _read(self, app: _Application) -> bool:
+    async def _read(self, app: Application) -> bool:
         """Make a linearizable read, and return whether it has succeeded."""
-        was_recovered, length = self._is_recovered, self.history.length
+        history, was_recovered, length = self.history, self.history.is_recovered, self.history.length
         if app.node is not None and app.seen is not None:
             self._read_locally(app, 0)
         try:
             caller = self._caller(app)
             audit = await (caller._query(app.bank.audit, (), {}) if app.node is None else caller._refresh())
-        except _REFUSALS:
+        except REFUSALS:
             return False
-        if was_recovered == self._is_recovered:
+        if was_recovered == history.is_recovered:
             if app.node is None:
                 self.history.check_read(f"a query of {app.process.name}", audit, length)
             else:
                 self._read_locally(app, length)
         return True
 
-    def _read_locally(self, app: _Application, length_min: int) -> None:
+    def _read_locally(self, app: Application, length_min: int) -> None:
         audit = app.bank.audit()
         self.history.check_read(app.process.name, audit, max(length_min, app.seen or 0))
         app.seen = audit.length
@@ -439,15 +365,17 @@ class Applications:
     def _on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         history, faults, cluster = self.history, self._faults, self._cluster
         announced = history.stores[-1].space(manifests.MEMBERS)
-        has_fixed_members = not (faults["membership change"] or faults["peer list change"] or self._is_recovered)
+        has_fixed_members = not (faults["membership change"] or faults["peer list change"] or self.history.is_recovered)
         for event in history.commit(batch):
             self.counts[f"{event.kind} events"] += 1
+            self._coordination.on_event(event)
             if event.kind == "upgrade" and has_fixed_members and (lagging := {*cluster.ids} - self._upgraded):
                 raise Violation("upgrade", f"the upgrade commits before {sorted(lagging)} have the new code")
             is_outvoted = faults["clock jump"] <= (has_fixed_members and len(cluster.ids) > 2)
             # A new leader may trust a clock that is one second ahead.
             if is_outvoted and not faults["clock drift"] and event.time > peer.clock.wall_start + cluster.now + 1.01:
                 raise Violation("clock", f"the cluster time is ahead of the real time: {event}")
+        self._coordination.on_commit()
         if history.stores[-1].space(manifests.MEMBERS) is not announced:
             self._handovers.clear()
         assert isinstance(peer.machine, Member)
@@ -456,7 +384,7 @@ class Applications:
         elif not self.counts["corrupted replicas"]:
             raise Violation("replica", f"the replica of {peer.id} has failed: {replica.failure}")
 
-    def _watch_handovers(self, app: _Application) -> None:
+    def _watch_handovers(self, app: Application) -> None:
         """Check that leadership does not bounce between code versions."""
         transfer = app.process.host.running.transfer
         begin = transfer.begin
@@ -477,7 +405,7 @@ class Applications:
 
     def stop_calling(self) -> None:
         """Start no more operations."""
-        self._is_calling = False
+        self._is_calling, self._coordination.is_healed = False, True
 
     def finish(self) -> None:
         """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
@@ -494,11 +422,13 @@ class Applications:
 
     def _restart_unfit_members(self, voters: list[SimulatedPeer]) -> None:
         """Act as an operator would if code cannot run on the data, or if no replica is left to copy."""
-        has_latest = self.history.version > 1 or any(self._members[peer.id].code == _LATEST for peer in voters)
+        has_latest = self.history.version > 1 or any(self._members[peer.id].code == LATEST for peer in voters)
         has_failed = all(isinstance(peer.machine, Member) and peer.machine.has_failed for peer in voters)
         # A member that stays down blocks the upgrade.
-        is_blocked = any(peer.is_down_permanently for peer in self._cluster.peers.values()) and not self._is_recovered
-        code = 2 if is_blocked and self.history.version == 1 else _LATEST
+        is_blocked = (
+            any(peer.is_down_permanently for peer in self._cluster.peers.values()) and not self.history.is_recovered
+        )
+        code = 2 if is_blocked and self.history.version == 1 else LATEST
         for peer in voters:
             if has_failed or (has_latest and self._members[peer.id].code != code):
                 self._codes[peer.id] = code if has_latest else self._members[peer.id].code
@@ -511,7 +441,7 @@ class Applications:
         self._restart_unfit_members(voters)
         apps = [app for app in self._alive if app.process.incarnation is None or app.process.host in voters]
 
-        async def probe(app: _Application) -> None:
+        async def probe(app: Application) -> None:
             # Only some write, because a seed must be cheap.
             while self._random.random() < 0.3 or app is apps[0]:
                 if await self._call(app, _Call(next(self._numbers), "set_timer", (0.0, False))):
@@ -522,10 +452,12 @@ class Applications:
                 await app.process.sleep(0.1)
 
         for app in apps:
-            self._spawn(app, probe)
+            app.spawn(probe)
         for app in apps:
             self._wait(partial(_is_idle, app), f"a write and a read of {app.process.name}")
         self._wait(lambda: not self.history.has_timers, "all timers to fire")
+        for app in apps:
+            self._wait(partial(self._coordination.has_caught_up, app), f"the watch of {app.process.name}")
         index = len(self.history.stores) - 1
         for app in apps:
             if (node := app.node) is not None:
@@ -535,11 +467,13 @@ class Applications:
 
     def _recover(self) -> None:
         """Lose the majority, and recover from a member that lags, as with ``zmqraft data recover``."""
-        cluster, leader = self._cluster, self._cluster.leader()
-        survivor = self._random.choice([peer for peer in self._voters() if peer is not leader])
+        cluster = self._cluster
+        survivor = self._random.choice([peer for peer in self._voters() if peer is not cluster.leader()])
         cluster.kill(survivor.id)
         survivor.is_down_permanently = True
-        self._is_calling = True
+        # A recovery can grant a lock twice, and reuse its token.
+        self._is_calling, self._lease_rate = True, 0.0
+        self._coordination.stop_checking_leases()
         self._next_operation()
         cluster.run(0.3)
         self._is_calling = False
@@ -552,21 +486,21 @@ class Applications:
         with mock.patch.object(offline, "new_request_id", return_value=request_id):
             offline.recover_offline(survivor.settings, None, lambda plan: True, fs=survivor.disk)
         self.history.truncate_after(cluster.invariants.on_recover(survivor.id))
-        self._is_recovered = True
         self.counts["recoveries"] += 1
         for app in self._all:
             app.seen = None
+            app.process.has_exited |= survivor.id not in app.seeds
         self.start_peer(survivor.id)
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:
         self._cluster.run_until(condition, _RECOVERY_SECONDS, what)
 
 
-def _is_idle(app: _Application) -> bool:
+def _is_idle(app: Application) -> bool:
     return not app.pending or not app.process.is_alive
 
 
-def _has_reached(app: _Application, index: int) -> bool:
+def _has_reached(app: Application, index: int) -> bool:
     assert app.node is not None
     return not app.process.is_alive or (app.node.is_ready and app.node.replica.state.position.log_index >= index)
 

@@ -67,7 +67,7 @@ KINDS: dict[str, _Limits] = {
 }
 #: The fault kinds that may also occur during bootstrap.
 _BOOTSTRAP_KINDS = ("partition", "slow link", "kill", "pause", "misrouting", "disk wipe")
-#: Like `KINDS`, for applications with replicated objects.
+#: The kinds that runs with replicated objects add or replace.
 APPLICATION_KINDS: dict[str, _Limits] = {
     "code version change": (0.4, 0.6, 1, 4, 3),
     "rolling deploy": (0.3, 1.0, 1, 4, 1),
@@ -75,6 +75,11 @@ APPLICATION_KINDS: dict[str, _Limits] = {
     "application restart": (0.3, 0.0, 0, 1, 2),
     "application pause": (0.2, 1.5, 0, 1, 2),
     "raw update": (0.2, 0.0, 0, 1, 2),
+    # Locks are only exclusive if the rates of two clocks differ by less than 25%.
+    "clock drift": (0.2, 2.0, 0.9, 1.11, 2),
+    # Additional peers make a run slow.
+    "membership change": (0.15, 0.0, 1, 5, 2),
+    "peer list change": (0.05, 0.5, 1, 3, 1),
 }
 
 

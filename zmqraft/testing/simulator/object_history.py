@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import Any
+from uuid import UUID
 
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
@@ -16,7 +17,7 @@ from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
-from zmqraft.testing.simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, Audit, Event
+from zmqraft.testing.simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, RECENT_COUNT, Audit, Event
 from zmqraft.testing.simulator.app_v2 import BONUS, UpgradedBank
 from zmqraft.testing.simulator.environment import Violation
 
@@ -56,7 +57,7 @@ class _Model:
             if balances[source] < 0:
                 raise Violation("atomicity", f"a command that has raised is committed: {event}")
         elif event.kind == "set_timer":
-            delay, cancels_previous, is_cancelled = event.details
+            delay, cancels_previous, is_cancelled, _ = event.details
             if cancels_previous and is_cancelled != (timers.pop(self.latest_timer, None) is not None):
                 raise Violation("timer", f"cancel() has the wrong result: {event}")
             timers[event.call] = event.time + delay
@@ -75,6 +76,8 @@ class ObjectHistory:
     def __init__(self, catalog: Catalog) -> None:
         #: The store after each log index.
         self.stores = [Store({})]
+        #: Whether a recovery has discarded committed entries.
+        self.is_recovered = False
         # The number of events after each log index, and the model after each number of events.
         self._lengths = [0]
         self._models = [_Model()]
@@ -82,7 +85,9 @@ class ObjectHistory:
         self._positions: dict[int, int] = {}
         # By call: the number of attempts that have not definitely failed.
         self._attempts: dict[int, int] = {}
-        self._bank: Any = View(catalog, lambda: self.stores[-1], lambda: 0.0).instance("Bank")
+        #: The latest committed state.
+        self.view = View(catalog, lambda: self.stores[-1], lambda: 0.0)
+        self._bank: Any = self.view.instance("Bank")
 
     @property
     def length(self) -> int:
@@ -98,6 +103,11 @@ class ObjectHistory:
     def version(self) -> int:
         """The version of the committed data."""
         return int(self._bank.version)
+
+    def recent_at(self, revision: int) -> dict[int, UUID]:
+        """Return the contents of ``Bank.recent`` at a revision."""
+        events = [model.event for model in self._models if model.event and model.event.revision <= revision]
+        return {number: event.token for number, event in [*enumerate(events, 1)][-RECENT_COUNT:]}
 
     # --- the log ------------------------------------------------------------------------------------------------------
 
@@ -142,6 +152,7 @@ class ObjectHistory:
 
     def truncate_after(self, index: int) -> None:
         """Forget the entries that a recovery has discarded."""
+        self.is_recovered = True
         del self.stores[index + 1 :], self._lengths[index + 1 :], self._models[self._lengths[-1] + 1 :]
         self._positions = {call: position for call, position in self._positions.items() if position < self.length}
 

@@ -1,0 +1,126 @@
+"""The API of replicated objects in a simulated process, which has neither threads nor an event loop."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.errors import (
+    CommandError,
+    DiskFullError,
+    ReplicaFailedError,
+    RequestTimeoutError,
+)
+from zmqraft.replicated.client import ClientBase
+from zmqraft.replicated.locks import LockingBase
+from zmqraft.replicated.node.node import Node, SessionDriver
+from zmqraft.replicated.node.requests import Call, CallSession
+from zmqraft.replicated.peer import PeerBase, catalog_of
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.testing.simulator import app_v1, app_v2
+from zmqraft.testing.simulator.cluster import SECRET
+from zmqraft.testing.simulator.runner import Process, SimulatedSignal
+
+#: The application's classes, by code version.
+CODE: Final[dict[int, type[app_v1.Bank]]] = {cls.CODE: cls for cls in (app_v1.Bank, app_v2.Bank, app_v2.UpgradedBank)}
+LATEST: Final = max(CODE)
+#: The errors which promise that a call has changed nothing, unless they are an `OutcomeUnknownError`.
+REFUSALS: Final = (CommandError, DiskFullError, ReplicaFailedError, RequestTimeoutError)
+
+
+@functools.cache
+def shared_catalog(code: int) -> Catalog:
+    """Return the catalog of a code version. No peer may adopt its instances."""
+    return catalog_of({"Bank": CODE[code]()}, [app_v1.Account if code == 1 else app_v2.Account])
+
+
+def new_catalog(code: int) -> Catalog:
+    """Return a catalog with new instances. The rest is shared, because it takes milliseconds to build."""
+    catalog = copy.copy(shared_catalog(code))
+    catalog.instances = {path: type(instance)() for path, instance in catalog.instances.items()}
+    return catalog
+
+
+class _Caller(LockingBase):
+    process: Process
+
+    async def _send(self, call: Call) -> Any:
+        future: Future[Any] = Future()
+        call.sink, signal = future, self._new_signal()
+        future.add_done_callback(lambda _: signal.set())
+        self._channel.driver.call(partial(self._channel.session.submit, call))
+        await signal.wait()
+        return future.result()
+
+    def _new_signal(self) -> SimulatedSignal:
+        return SimulatedSignal(self.process)
+
+
+class SimulatedObjectPeer(PeerBase, _Caller):
+    """Like the blocking `Peer` and `Observer`."""
+
+    def __init__(self, process: Process, node: Node) -> None:
+        self.process = process
+        self._attach(node, False, None)
+        node.claim_start()
+        self._channel.open(process.start_driver(self._channel.session))
+
+
+class StepwiseObjectPeer(SimulatedObjectPeer):
+    """Like the asyncio versions."""
+
+    _is_stepwise = True
+
+
+class SimulatedObjectClient(ClientBase, _Caller):
+    """Like `Client`."""
+
+    def __init__(self, process: Process, peers: Mapping[str, str]) -> None:
+        self.process = process
+        super().__init__(peers, secret=SECRET)
+        self._object, self._channel.random = "Bank", process.random
+
+    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
+        return self.process.start_driver(session)
+
+    def _codec_of(self, owner: type[Any]) -> Any:
+        return shared_catalog(owner.CODE).definitions["Bank"].codec
+
+
+@dataclass(eq=False)
+class Application:
+    """A process that runs the application."""
+
+    process: Process
+    code: int
+    #: The peer or client, and the instance or the class whose commands it calls.
+    caller: Any
+    bank: Any
+    node: Node | None
+    #: The peers that it knows at the start.
+    seeds: Collection[str]
+    #: The number of events that local reads must include, or None while they may show a discarded history.
+    seen: int | None = 0
+    #: The number of operations in flight.
+    pending: int = 0
+
+    def spawn(self, operation: Callable[[Application], Awaitable[object]]) -> None:
+        """Start an operation, which must end once the cluster is healthy."""
+
+        async def run() -> None:
+            await operation(self)
+            self.pending -= 1
+
+        self.pending += 1
+        self.process.spawn(run())
+
+    def note(self, text: str) -> None:
+        """Add an event to the trace."""
+        cluster = self.process.cluster
+        cluster.trace.note(cluster.now, f"{self.process.name}: {text}")
