@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from concurrent.futures import Future
 from typing import Any
@@ -23,7 +24,7 @@ from zmqraft.replicated.node.messages import (
     decode_request,
     refusal,
 )
-from zmqraft.replicated.node.requests import Call, CallSession, Kind
+from zmqraft.replicated.node.requests import Call, CallSession, Kind, Routine
 
 DISK_FULL = refusal(DiskFullError("full"))
 
@@ -234,6 +235,26 @@ def test_call_that_timed_out_definitely_is_not_sent_with_its_batch(caller: Calle
     assert names(batch) == "b"
     caller.respond(batch, Status.OK, [RETURNED])
     assert patient.result(0) == RETURNED
+
+
+def test_routine_never_gets_late_result_of_its_previous_call(caller: Caller) -> None:
+    """Otherwise, a lock holder would take an old renewal for a new one."""
+    results = []
+
+    def routine() -> Routine[None]:
+        with contextlib.suppress(OutcomeUnknownError):
+            yield Call(Kind.COMMAND, "a", b"", None, caller.now + 0.1)
+        results.append((yield Call(Kind.COMMAND, "c", b"", None, math.inf)))
+
+    caller.session.spawn(routine())
+    caller.call("b")
+    first = caller.batch()
+    caller.advance(0.11)
+    second = caller.batch()
+    assert (names(first), names(second)) == ("ba", "c")
+    caller.respond(first, Status.OK, [b"b", b"a"])
+    caller.respond(second, Status.OK, [b"c"])
+    assert results == [b"c"]
 
 
 def test_close_fails_calls_in_every_state(caller: Caller) -> None:

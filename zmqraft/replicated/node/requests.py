@@ -108,6 +108,7 @@ class Task:
         self._is_done = False
 
     def done(self) -> bool:
+        """Return whether the routine has ended or was cancelled."""
         return self._is_done
 
     def cancel(self) -> None:
@@ -120,25 +121,39 @@ class Task:
         if self in self._session.sleeping:
             self._session.sleeping[self] = -math.inf
 
-    def set_result(self, result: Any, /) -> None:
-        self._resume(partial(self._routine.send, result))
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        self._resume(partial(self._routine.throw, exception))
-
-    def _resume(self, resume: Callable[[], Call | float]) -> None:
+    def resume(self, result: Any = None, error: BaseException | None = None) -> None:
+        """Run the routine until it waits again."""
         if self._is_done or self._session.closed:
             return
         try:
-            step = resume()
+            step = self._routine.send(result) if error is None else self._routine.throw(error)
         except StopIteration:
             self._is_done = True
             return
         if isinstance(step, Call):
-            step.sink = self
+            step.sink = _TaskSink(self)
             self._session.submit(step, is_urgent=self._is_urgent)
         elif not self._is_done:
             self._session.sleeping[self] = step
+
+
+class _TaskSink:
+    """Resumes a task once. A call that has timed out can stay in its batch, while the task waits for another one."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._is_done = False
+
+    def done(self) -> bool:
+        return self._is_done or self._task.done()
+
+    def set_result(self, result: Any, /) -> None:
+        self._is_done = True
+        self._task.resume(result)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._is_done = True
+        self._task.resume(error=exception)
 
 
 @dataclass(slots=True)
@@ -284,7 +299,7 @@ class CallSession(ClientSession):
             self.submit(self._postponed.popleft()[1])
         for task in [task for task, wake_at in self.sleeping.items() if wake_at <= now] if self.sleeping else ():
             if self.sleeping.pop(task, None) is not None:
-                task.set_result(None)
+                task.resume()
         if self._has_work:
             self._has_work = False
             self._flush(now)
