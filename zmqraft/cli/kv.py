@@ -148,7 +148,7 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> 
                 if as_json:
                     output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value), encoding)})
                 else:
-                    output.line(key.encode() + b"\t" + _as_bytes(value))
+                    output.line(_as_bytes(key) + b"\t" + _as_bytes(value))
 
 
 @kv.command()
@@ -172,7 +172,7 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
                 record = {"key": change.key, "revision": change.mod_revision}
                 output.json({**record, **({"deleted": True} if value is None else encode_data(value, encoding))})
             else:
-                fields = [b"%d" % change.mod_revision, change.key.encode(), *([] if value is None else [value])]
+                fields = [b"%d" % change.mod_revision, _as_bytes(change.key), *([] if value is None else [value])]
                 output.line(b"\t".join(fields))
             output.flush()
             if number == count:
@@ -203,5 +203,5 @@ def _as_text(data: bytes) -> str | bytes:
 
 
 def _as_bytes(value: Any) -> bytes:
-    """Format a value for output. Applications can store types other than ``str`` and ``bytes``."""
-    return value if isinstance(value, bytes) else str(value).encode()
+    """Format a key or value for output. Applications can store types other than ``str`` and ``bytes``."""
+    return value if isinstance(value, bytes) else str(value).encode(errors="backslashreplace")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import abstractmethod
 from collections.abc import Coroutine, Iterable, Mapping
 from pathlib import Path
@@ -99,7 +100,7 @@ class ClientBase(CallerBase):
             TypeError: The target is not a class, or a key has an unsupported type.
             ValueError: Another argument is invalid.
         """
-        if not (isinstance(target, type) and issubclass(target, Replicated)):
+        if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
         space = f"{self._object or target.__name__}.{attribute}"
         selection = Selection(space, self._codec_of(target), *key_bounds(prefix, start, stop), False)

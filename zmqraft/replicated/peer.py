@@ -289,7 +289,7 @@ class PeerBase(CallerBase):
         """
         path = self._path_of(target)
         definition = self._node.catalog.definitions[path.partition(".")[0]]
-        if not isinstance(attribute, str) or not isinstance(getattr(target, attribute, None), Table):
+        if not isinstance(getattr(target, attribute, None), Table):
             raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
         selection = Selection(f"{path}.{attribute}", definition.codec, *key_bounds(prefix, start, stop), True)
         return open_watch(self, selection, revision, timeout)

@@ -93,11 +93,15 @@ def test_scans_in_pages_and_deletes_prefix(kv: Commands, config: Path) -> None:
     kv("delete", "--prefix", "many/", status=1)
 
 
+def test_prints_key_that_is_not_utf8(kv: Commands) -> None:
+    kv("put", "odd/\udcff", "x")
+    assert kv("scan", "odd/") == b"odd/\\udcff\tx\n"
+
+
 def test_errors_are_one_line(config: Path) -> None:
     assert_fails_in_one_line(run_command("kv", "delete", "-c", config, "--prefix", "--revision", "1", "k"), "--prefix")
     assert_fails_in_one_line(run_command("kv", "get", "-u", "127.0.0.1:1", "--timeout", "0.1", "key"), "127.0.0.1:1")
     assert_fails_in_one_line(run_command("kv", "run", "-c", "/nowhere.yaml"), "/nowhere.yaml")
-    assert_fails_in_one_line(run_command("kv", "get", "-c", config, "\udcff"), "argument 'key'")
     large = run_command("kv", "put", "-c", config, "key", input=bytes(9_000_000))
     assert_fails_in_one_line(large, "the limit is 8388608")
 

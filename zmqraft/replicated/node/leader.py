@@ -19,7 +19,6 @@ from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
-    PAGE_SIZE,
     POSTPONED,
     RETURNED,
     SKIPPED,
@@ -37,9 +36,9 @@ from zmqraft.replicated.node.messages import (
     refusal,
 )
 from zmqraft.replicated.node.replica import State
-from zmqraft.replicated.node.watches import Watches
+from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store.records import TABLE, Store
+from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 from zmqraft.server.engine.exclusive import ExclusiveHandle
 
@@ -154,7 +153,7 @@ class Leader:
         elif isinstance(operation, ReadState):
             self._read(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
-            self._read(request, lambda: self._in_background(request, _read_table(self._state, operation)))
+            self._read(request, lambda: self._in_background(request, read_table(self._state, operation)))
         elif isinstance(operation, Watch):
             watch = partial(self._watches.add, request, operation, self._services.now() + POLL_TIMEOUT * operation.wait)
             if self._watches.is_ahead(operation):
@@ -370,21 +369,6 @@ class Leader:
             self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
             return
         self._respond(request, Response(Status.OK, value, position))
-
-
-def _read_table(state: State, operation: ReadTable) -> Steps[Response]:
-    yield from ()
-    (path, _, name), store = operation.space.rpartition("."), state.store
-    if store.space(path).get(name.encode()) != TABLE:
-        return Response(Status.OK, None, state.position)
-    items: list[tuple[bytes, bytes]] = []
-    size = 0
-    for key, record in store.space(operation.space).items(operation.start, operation.stop):
-        if size >= PAGE_SIZE:
-            return Response(Status.OK, (store.revision, items, key), state.position)
-        items.append((key, record))
-        size += len(key) + len(record)
-    return Response(Status.OK, (store.revision, items, None), state.position)
 
 
 def _read_parts(state: State, cursor: tuple[str, bytes] | None) -> Steps[Response]:

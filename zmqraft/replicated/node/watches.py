@@ -19,11 +19,20 @@ from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.replicated.node.executor import Request
-from zmqraft.replicated.node.messages import PAGE_SIZE, Position, RecordChange, Response, Status, Watch, refusal
+from zmqraft.replicated.node.messages import (
+    PAGE_SIZE,
+    Position,
+    ReadTable,
+    RecordChange,
+    Response,
+    Status,
+    Watch,
+    refusal,
+)
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.records import changed_at_in_snapshot
+from zmqraft.replicated.store.records import TABLE, changed_at_in_snapshot
 
 _T = TypeVar("_T")
 
@@ -181,13 +190,13 @@ class Watches:
                     watcher.advance(position, store.revision)
             if watcher.position is None:
                 if watcher.revision not in located:
-                    located[watcher.revision] = yield from self._locate(watcher.revision, state.position)
+                    located[watcher.revision] = yield from self._locate(watcher.revision, state)
                 watcher.position = located[watcher.revision]
         behind = [each for each in self._watchers if each.index < state.position.log_index]
         piece: _Piece | None = None
         for watcher in sorted(behind, key=attrgetter("index")):
             if piece is None or watcher.index >= piece.end.log_index:
-                piece = yield from self._read_piece(watcher.index, state.position)
+                piece = yield from self._read_piece(watcher.index, state.position, PAGE_SIZE)
             if piece is None:
                 yield from self._skip_snapshot(watcher, state.position.origin)
             elif (dropped_at := piece.drops.get(watcher.watch.space, 0)) > watcher.revision:
@@ -224,28 +233,32 @@ class Watches:
         log = self._log
         return self._in_peer_thread(lambda: log.read(first, last, PAGE_SIZE) if first > log.snapshot.index else None)
 
-    def _locate(self, revision: int, head: Position) -> Steps[Position | None]:
-        """Return the last entry whose header has no later revision, or None if the log has none."""
-        low, high, found = 0, head.log_index, None
+    def _locate(self, revision: int, head: State) -> Steps[Position | None]:
+        """Return the last position that has no later revision, or None if the log has none."""
+        low, high, found = 0, head.position.log_index, None
         while low < high:
             middle = (low + high + 1) // 2
-            # Fragments and Raft's own entries have no header, so the next entry that has one decides.
-            for index in range(middle, high + 1):
-                if (batch := (yield from self._read(index, index))) is None:
-                    low = index
-                    break
-                if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
-                    if header.revision <= revision:
-                        low, found = index, Position(head.origin, batch.term(0), index)
-                    else:
-                        high = middle - 1
-                    break
+            if (probe := (yield from self._probe(middle, head))) is None:
+                low = middle
+            elif probe[1] <= revision:
+                low, found = probe[0].log_index, probe[0]
             else:
                 high = middle - 1
         return found
 
-    def _read_piece(self, after: int, head: Position) -> Steps[_Piece | None]:
-        """Decode about `PAGE_SIZE` bytes of the entries after an index. Return None if some are compacted."""
+    def _probe(self, index: int, head: State) -> Steps[tuple[Position, int] | None]:
+        """Return the first position from an index on whose revision is known, and that. Return None if compacted."""
+        if (batch := (yield from self._read(index, index))) is None:
+            return None
+        if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
+            return Position(head.position.origin, batch.term(0), index), header.revision
+        # Fragments and Raft's own entries have no header.
+        if (piece := (yield from self._read_piece(index - 1, head.position, 1))) is None:
+            return None
+        return piece.end, head.store.revision if piece.end == head.position else piece.revision
+
+    def _read_piece(self, after: int, head: Position, size_min: int) -> Steps[_Piece | None]:
+        """Decode the entries after an index, until they have ``size_min`` bytes. Return None if some are compacted."""
         index = after + 1
         while (batch := (yield from self._read(index, head.log_index))) is not None and _continues(batch):
             index -= 1
@@ -259,7 +272,7 @@ class Watches:
                 if data is not None:
                     piece.add(data, self._spaces)
                     size += len(data)
-                if index == head.log_index or (size >= PAGE_SIZE and data is not None and index > after):
+                if index == head.log_index or (size >= size_min and data is not None and index > after):
                     piece.end = Position(head.origin, batch.term(offset), index)
                     return piece
                 index += 1
@@ -280,6 +293,22 @@ class Watches:
             watcher.position = position
         else:
             self._finish(watcher, _lost(watcher.watch, _COMPACTED))
+
+
+def read_table(state: State, operation: ReadTable) -> Steps[Response]:
+    """Serve a `ReadTable` request, on a worker."""
+    yield from ()
+    (path, _, name), store = operation.space.rpartition("."), state.store
+    if store.space(path).get(name.encode()) != TABLE:
+        return Response(Status.OK, None, state.position)
+    items: list[tuple[bytes, bytes]] = []
+    size = 0
+    for key, record in store.space(operation.space).items(operation.start, operation.stop):
+        if size >= PAGE_SIZE:
+            return Response(Status.OK, (store.revision, items, key), state.position)
+        items.append((key, record))
+        size += len(key) + len(record)
+    return Response(Status.OK, (store.revision, items, None), state.position)
 
 
 def _continues(batch: EntryBatch) -> bool:

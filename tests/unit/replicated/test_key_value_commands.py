@@ -1,0 +1,113 @@
+"""The commands and queries of `KeyValue`, in virtual time."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from zmqraft import KeyValue, LeaseLostError
+from zmqraft.replicated.recipes import key_value
+from zmqraft.replicated.store import timers
+from zmqraft.testing.replicas import SimulatedPeer
+
+
+@pytest.fixture
+def kv() -> KeyValue:
+    return KeyValue()
+
+
+@pytest.fixture
+def peer(kv: KeyValue) -> SimulatedPeer:
+    return SimulatedPeer(kv)
+
+
+def test_compare_and_swap(peer: SimulatedPeer, kv: KeyValue) -> None:
+    first = peer.apply(kv.put, "a", [1])
+    assert kv.get_with_revision("a") == ([1], first)
+    assert peer.apply(kv.put, "a", 2, revision=0) == 0
+    assert peer.apply(kv.put, "a", 2, revision=first) > first
+    assert peer.apply(kv.delete, "a", revision=first) == 0
+    assert peer.apply(kv.update, {"a": None, "b": 3}, revisions={"b": 1}) == 0
+    assert peer.apply(kv.update, {"a": None, "b": 3}, revisions={"b": 0}) > 0
+    assert (kv.items(), kv.get("a", "?"), kv["b"], "a" in kv, len(kv)) == ({"b": 3}, "?", 3, False, 1)
+    assert ([*kv], dict(kv)) == (["b"], {"b": 3})
+    assert peer.apply(kv.delete, "a") == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "message"),
+    [
+        ({"value": None}, ValueError, "use delete"),
+        ({"key": 1}, TypeError, "must be a string"),
+        ({"ttl": 0}, ValueError, "ttl must be a positive"),
+        ({"ttl": 1, "lease": 1}, ValueError, "not both"),
+        ({"lease": 1}, LeaseLostError, "lease 1"),
+    ],
+)
+def test_rejects_invalid_put(
+    peer: SimulatedPeer, kv: KeyValue, arguments: dict[str, Any], error: type[Exception], message: str
+) -> None:
+    peer.apply(kv.put, "a", "old", ttl=5)
+    with pytest.raises(error, match=message):
+        peer.apply(kv.put, **{"key": "a", "value": "new", **arguments})
+    assert kv["a"] == "old"
+    peer.pass_time(5)
+    assert "a" not in kv
+
+
+def test_only_latest_ttl_counts(peer: SimulatedPeer, kv: KeyValue) -> None:
+    peer.apply(kv.update, dict.fromkeys(("short", "kept", "longer", "recreated"), 1), ttl=1)
+    peer.apply(kv.put, "kept", 2)
+    peer.apply(kv.put, "longer", 2, ttl=5)
+    assert peer.apply(kv.put, "short", 2, revision=0) == 0
+    peer.apply(kv.delete_prefix, "recreated")
+    peer.apply(kv.put, "recreated", 2)
+    assert peer._leader.store.space(timers.TIMERS).length == 2
+    peer.pass_time(2)
+    assert [*kv.items()] == ["kept", "longer", "recreated"]
+    peer.pass_time(3)
+    assert [*kv.items()] == ["kept", "recreated"]
+
+
+def test_scans_in_pages(peer: SimulatedPeer, kv: KeyValue) -> None:
+    revisions = {key: peer.apply(kv.put, key, key.upper()) for key in ("b/3", "a", "b/1", "b/2", "b/4", "c")}
+    items = [(key, key.upper(), revisions[key]) for key in sorted(revisions)]
+    assert kv.scan("b/", limit=2) == (items[1:3], "b/3", kv.revision)
+    assert kv.scan("b/", start="b/3", limit=2) == (items[3:5], None, kv.revision)
+    assert kv.scan(start="b/2", stop="c").items == items[2:5]
+    assert kv.scan("b/", start="c").items == kv.scan("b/", stop="a").items == []
+    with pytest.raises(ValueError, match="limit must be positive"):
+        kv.scan(limit=0)
+
+
+def test_prefix_deletion_is_atomic_and_bounded(
+    peer: SimulatedPeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(key_value, "_DELETE_COUNT_MAX", 3)
+    peer.apply(kv.update, dict.fromkeys(("a", "b/1", "b/2", "b/3", "b/4", "b/5", "c"), 1))
+    for limit in (None, 4):
+        with pytest.raises(ValueError, match="more than 3 keys start with 'b/'"):
+            peer.apply(kv.delete_prefix, "b/", limit=limit)
+    assert len(kv) == 7
+    assert [peer.apply(kv.delete_prefix, "b/", limit=limit) for limit in (2, None, None)] == [2, 3, 0]
+    assert [*kv] == ["a", "c"]
+
+
+def test_behaves_like_dict(peer: SimulatedPeer, kv: KeyValue, seed: int) -> None:
+    random, expected = Random(seed), dict[str, tuple[int, int]]()
+    for number in range(500):
+        key = random.choice("abcdefgh")
+        current = expected.get(key, (None, 0))[1]
+        revision = random.choice((None, 0, current, current + 1))
+        matches = revision in (None, current)
+        if random.random() < 0.6:
+            written = peer.apply(kv.put, key, number, revision=revision)
+            assert bool(written) == matches
+            expected |= {key: (number, written)} if matches else {}
+        else:
+            assert bool(peer.apply(kv.delete, key, revision=revision)) == (matches and key in expected)
+            if matches:
+                expected.pop(key, None)
+        assert kv.scan().items == [(key, *expected[key]) for key in sorted(expected)]
