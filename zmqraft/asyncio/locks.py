@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar
 
 from zmqraft.errors import LeaseLostError
 from zmqraft.replicated.locks import TTL, LeaseBase, LockBase, LockingBase
-from zmqraft.replicated.recipes.locks import LockInfo, LockRequest
+from zmqraft.replicated.store.locks import LockInfo, LockRequest
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import click
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output
 from zmqraft.replicated import Client, LockRequest
-from zmqraft.replicated.recipes.locks import check_text
+from zmqraft.replicated.store.locks import check_text
 
 _COLUMNS = ("name", "state", "token", "label", "key", "ttl", "since")
 

@@ -27,10 +27,10 @@ from zmqraft.errors import (
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.node.messages import Watch, decode_result
 from zmqraft.replicated.node.requests import Call, Kind, Routine, Task
-from zmqraft.replicated.recipes.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, Locks
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, Locks
 
 #: Fractions of the ttl since the last successful renewal was sent: when to send the next one, until when a waiter may
 #: enter, and when a holder gives up. The rest is for the holder to stop, and for clocks that run at different rates.

@@ -15,7 +15,7 @@ from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.node.requests import Kind
-from zmqraft.replicated.recipes.locks import LOCKS, LockInfo, LockRequest, check_text, check_ttl
+from zmqraft.replicated.store.locks import LOCKS, LockInfo, LockRequest, check_text, check_ttl
 
 #: The default duration of a lease, in seconds.
 TTL: Final = 10.0

@@ -28,9 +28,9 @@ from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_re
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
 from zmqraft.replicated.node.worker import ThreadWorker
-from zmqraft.replicated.recipes.locks import LOCKS, Locks
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.collections import Table
+from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, source_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View

@@ -21,8 +21,8 @@ from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import Commands, OpenSession, Operation, Response, Watch, decode_result
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import catalog_of
-from zmqraft.replicated.recipes.locks import LOCKS, Locks
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.records import Store
 from zmqraft.testing.replicas import InlineLeader
 

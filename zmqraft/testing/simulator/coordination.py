@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zmqraft.errors import CommandError, HistoryLostError, LeaseLostError, LockTimeoutError
 from zmqraft.replicated.locks import LeaseBase, LockBase
-from zmqraft.replicated.recipes.locks import LOCKS
+from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.testing.simulator.app_v1 import Event
 from zmqraft.testing.simulator.callers import REFUSALS, Application
 from zmqraft.testing.simulator.cluster import SimulatedCluster
