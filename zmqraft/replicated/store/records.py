@@ -237,17 +237,17 @@ def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
 
     If the space does not exist, return the revision of the snapshot, since it may just have been dropped.
     """
-    data = next(chunks, b"")[len(SNAPSHOT_MAGIC) :]
-    while data:
+    data = b""
+    for chunk in chunks:
+        data += chunk
         unpacker = msgpack.Unpacker(max_buffer_size=0)
-        unpacker.feed(data)
+        unpacker.feed(data[len(SNAPSHOT_MAGIC) :])
         try:
             unpacker.read_array_header()
             spaces, _origin, _entry_id, revision = (unpacker.unpack() for _ in range(4))
         except msgpack.OutOfData:
-            data += next(chunks)
-        else:
-            return int(spaces[name][-1] if name in spaces else revision)
+            continue
+        return int(spaces[name][-1] if name in spaces else revision)
     return 0
 
 
