@@ -216,7 +216,10 @@ class LeaseKeeper:
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
-        return decode_result(codec, (yield Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)))
+        call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
+        # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
+        call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
+        return decode_result(codec, (yield call))
 
     def _open(self) -> Routine[None]:
         while self._error is None:

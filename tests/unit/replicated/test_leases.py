@@ -18,7 +18,7 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.member import Route
-from zmqraft.replicated.node.messages import Commands, OpenSession, Operation, Response, Watch, decode_result
+from zmqraft.replicated.node.messages import Commands, OpenSession, Operation, Position, Response, Watch, decode_result
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import timers
@@ -279,6 +279,20 @@ def test_never_enters_with_expired_lease(cluster: Cluster) -> None:
     assert (process.keeper, process.error, other.is_held) == (None, None, True)
     keeper.stop()
     cluster.run_until(lambda: process.is_held, TTL)
+
+
+def test_lagging_replica_delays_entry_but_no_renewal(cluster: Cluster) -> None:
+    """Otherwise, the process would renew the lease forever without ever entering."""
+    process = cluster.lock()
+    cluster.run_until(lambda: not cluster.is_empty())
+    process.session.applied = lambda: Position(b"behind")
+    cluster.run(0.6 * TTL)
+    assert not process.is_held
+    process.session.applied = Position
+    process.session.on_applied()
+    process.session.applied = lambda: Position(b"behind")
+    cluster.run(2 * TTL)
+    assert process.is_held
 
 
 def test_waiters_keep_their_order_through_outage(cluster: Cluster) -> None:

@@ -71,7 +71,7 @@ class Kind(enum.Enum):
 class Call:
     """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
 
-    __slots__ = ("arguments", "deadline", "key", "kind", "name", "operation", "reason", "sink")
+    __slots__ = ("arguments", "awaits_replica", "deadline", "key", "kind", "name", "operation", "reason", "sink")
 
     sink: Sink
     operation: Callable[[], Operation]
@@ -82,6 +82,8 @@ class Call:
         self.arguments = arguments
         self.key = key
         self.deadline = deadline
+        #: Whether the call only completes once local reads include it; see `CallSession.applied`.
+        self.awaits_replica = True
         #: Why the leader has postponed the call, if it has.
         self.reason: str | None = None
 
@@ -445,6 +447,8 @@ class CallSession(ClientSession):
             # Register before checking, because the replica's thread only reports to a session that is waiting.
             self._unapplied.append((position, outcomes))
             self.on_applied()
+            if self._unapplied:
+                _resolve([outcome for outcome in outcomes if not outcome[0].awaits_replica])
 
     def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
         """Fail the calls of a message whose latest attempt was not run."""
