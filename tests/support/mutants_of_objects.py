@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from support.mutant import Mutant, both, changed
+from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.leader import Leader
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.codec import Scope
+from zmqraft.replicated.store.locks import Locks
+from zmqraft.replicated.watch import _Cursor
 from zmqraft.server.engine.clients.requests import ClientRequests
 
 OBJECTS = (
@@ -83,6 +87,11 @@ OBJECTS = (
         "",
         changed(Executor, "_call", "key is not None and outcome.error is None", "False"),
     ),
+    Mutant(
+        "objects: a call that has timed out definitely is sent with its batch",
+        "",
+        changed(CallSession, "_sweep", "not rpc.attempts and", "False and"),
+    ),
     # Only the leader's executor writes entries, and it stamps the time.
     Mutant(
         "objects: a raw update reaches the log",
@@ -142,5 +151,36 @@ OBJECTS = (
         "objects: an upgrade does not wait for all members",
         "",
         changed(migration, "migrate", "lagging_members(definition, spaces(), members)", "False"),
+    ),
+    # Locks and watches.
+    Mutant(
+        "objects: a lock holder never gives up",
+        "",
+        changed(LeaseKeeper, "loss", "self._hold_seconds() <= 0", "False"),
+    ),
+    Mutant(
+        "objects: a waiter enters before its turn",
+        "",
+        changed(LeaseKeeper, "_on_request", "(self.request.is_held and is_fresh)", "is_fresh"),
+    ),
+    Mutant(
+        "objects: the last waiter gets the lock",
+        "",
+        changed(Locks, "_holder", "prefix((name,))", "prefix((name,), reverse=True)"),
+    ),
+    Mutant(
+        "objects: a lease expires early",
+        "",
+        changed(Locks, "_extend", "context.uptime_us + ttl_us", "context.uptime_us + ttl_us // 2"),
+    ),
+    Mutant(
+        "objects: a watch skips compacted changes",
+        "",
+        changed(Watches, "_skip_snapshot", " and changed_at <= watcher.revision", ""),
+    ),
+    Mutant(
+        "objects: a watch does not update the earlier pages of the contents",
+        "",
+        changed(_Cursor, "_fetch", "self._position not in (None, page.position)", "False"),
     ),
 )

@@ -24,7 +24,7 @@ from zmqraft.errors import (
     StorageError,
 )
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.replicated.node import leader, manifests, watches
+from zmqraft.replicated.node import manifests, watches
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -138,8 +138,7 @@ class Applications:
         self._cluster.call_at(0.0, self._next_operation)
         if random.random() < 0.5:
             # Tiny pages split the contents and the changes of a watch.
-            for module in (leader, watches):
-                self._exit_stack.enter_context(mock.patch.object(module, "PAGE_SIZE", 1))
+            self._exit_stack.enter_context(mock.patch.object(watches, "PAGE_SIZE", 1))
         self._cluster.clients["raw"] = lambda peer_id, frames: None
 
     @property
