@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from zmqraft import Replicated, command
+from zmqraft import Replicated, Table, command
 from zmqraft.asyncio import Peer
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
@@ -14,18 +14,17 @@ class Counter(Replicated):
 
     def __init__(self) -> None:
         self.total = 0
-        self.by_peer: dict[str, int] = {}
+        self.by_peer: Table[str, int] = Table()
 
     @command
     def add(self, amount: int = 1, peer: str = "unknown") -> int:
         self.total += amount
-        if self.version >= 2:
-            self.by_peer[peer] = self.by_peer.get(peer, 0) + amount
+        self.by_peer[peer] = self.by_peer.get(peer, 0) + amount
         return self.total
 
     def upgrade(self, old_version: int) -> None:
-        """Migrate the state. Runs at the same log entry on all peers, once the last one is upgraded."""
-        self.by_peer = {"before": self.total}
+        """Migrate the state. This commits once, when the last host has the new code."""
+        self.by_peer["before"] = self.total
 
 
 async def main(me: str) -> None:
@@ -33,8 +32,8 @@ async def main(me: str) -> None:
     async with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         while True:
             if counter.version >= 2:
-                print(me, await peer.apply(counter.add, peer=me), counter.by_peer)
-            else:
+                print(me, await peer.apply(counter.add, peer=me), dict(counter.by_peer))
+            else:  # the old code still runs the commands, and lacks the parameter `peer`
                 print(me, await peer.apply(counter.add))
             await asyncio.sleep(1)
 

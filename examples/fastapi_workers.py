@@ -7,7 +7,7 @@ import os
 
 from fastapi import FastAPI
 
-from zmqraft import Replicated, command
+from zmqraft import Replicated, Table, command
 from zmqraft.asyncio import Peer
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
@@ -15,7 +15,7 @@ PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 class Votes(Replicated):
     def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+        self.counts: Table[str, int] = Table()
 
     @command
     def add(self, name: str) -> int:
@@ -35,4 +35,4 @@ async def vote(name: str) -> int:
 
 @app.get("/votes")
 async def counts() -> dict[str, int]:
-    return votes.counts
+    return dict(votes.counts)

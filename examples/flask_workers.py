@@ -4,34 +4,29 @@ On host a: PEER=a gunicorn flask_workers:app --bind 0.0.0.0:8000 --workers 4
 """
 
 import os
-from datetime import datetime, timedelta
 
 from flask import Flask, abort
 
-from zmqraft import Peer, Replicated, command
+from zmqraft import Peer, Replicated, Table, command
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Logins(Replicated):
     def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
-        self.deadlines: dict[str, datetime] = {}
+        self.counts: Table[str, int] = Table()
 
     @command
     def count(self, user: str) -> int:
         if user not in self.counts:
             self.counts[user] = 0
-            self.deadlines[user] = self.now + timedelta(minutes=1)
+            self.call_later(60, self.reset, user)
         self.counts[user] += 1
         return self.counts[user]
 
-    def expires_at(self) -> datetime | None:
-        return next(iter(self.deadlines.values()), None)  # the earliest deadline
-
-    def expire(self) -> None:
-        for user in [user for user, deadline in self.deadlines.items() if deadline <= self.now]:
-            del self.counts[user], self.deadlines[user]
+    @command
+    def reset(self, user: str) -> None:
+        del self.counts[user]
 
 
 logins = Logins()

@@ -6,65 +6,55 @@ Start workers on three hosts with `python job_queue.py a` (or b or c). Enqueue j
 
 import sys
 import time
-from datetime import datetime, timedelta
 
-from zmqraft import Client, Peer, Replicated, command
+from zmqraft import Client, Peer, Queue, Replicated, Table, command
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Jobs(Replicated):
-    """Pending and running jobs, by number."""
-
     def __init__(self) -> None:
-        self.pending: dict[int, str] = {}
-        self.running: dict[int, str] = {}
-        self.deadlines: dict[int, datetime] = {}
+        self.pending: Queue[str] = Queue()
+        self.running: Table[int, str] = Table()  # by claim number
 
     @command
-    def add(self, text: str) -> int:
-        self.pending[self.log_index] = text
-        return self.log_index
+    def add(self, text: str) -> None:
+        self.pending.append(text)
 
     @command
     def claim(self) -> tuple[int, str] | None:
         if not self.pending:
             return None  # another worker claimed the last job
-        number = next(iter(self.pending))
-        self.running[number] = self.pending.pop(number)
-        self.deadlines[number] = self.now + timedelta(minutes=1)
-        return number, self.running[number]
+        claim = self.revision
+        self.running[claim] = self.pending.popleft()
+        self.call_later(60, self.requeue, claim)
+        return claim, self.running[claim]
 
     @command
-    def finish(self, number: int) -> None:
-        for jobs in (self.pending, self.running, self.deadlines):
-            jobs.pop(number, None)
+    def finish(self, claim: int) -> None:
+        self.running.pop(claim, None)
 
-    def expires_at(self) -> datetime | None:
-        return next(iter(self.deadlines.values()), None)  # the earliest deadline
-
-    def expire(self) -> None:
-        for number in [number for number, deadline in self.deadlines.items() if deadline <= self.now]:
-            self.pending[number] = self.running.pop(number)
-            del self.deadlines[number]
+    @command
+    def requeue(self, claim: int) -> None:
+        if claim in self.running:
+            self.pending.append(self.running.pop(claim))
 
 
 def work(me: str) -> None:
     jobs = Jobs()
     with Peer(me, PEERS, jobs, data_dir="jobs", secret="jobs", timeout=None) as peer:
         for _ in peer.changes(jobs):
-            # Check the queue first. Every command counts as a change, so idle workers would keep waking each other.
             while jobs.pending and (job := peer.apply(jobs.claim)):
-                number, text = job
+                claim, text = job
                 time.sleep(1)  # a real worker would run the job here
-                peer.apply(jobs.finish, number)
+                peer.apply(jobs.finish, claim)
                 print("done:", text, flush=True)
 
 
 def add_jobs() -> None:
     with Client(PEERS, secret="jobs", timeout=None) as client:
         for line in sys.stdin:
-            print("job", client.apply(Jobs.add, line.strip()), flush=True)
+            client.apply(Jobs.add, line.strip())
 
 
 if len(sys.argv) > 1:

@@ -4,21 +4,21 @@ The first process is the only peer, and the others are observers. To tolerate th
 as in counter.py.
 """
 
-from zmqraft import Lease, Peer
+from zmqraft import Lock, Peer
 
 
-def write_report(lease: Lease) -> None:
+def write_report(lock: Lock) -> None:
     """Write with a fencing token. The storage must reject tokens lower than the highest one it has seen.
 
     This fences off a process that was paused and lost its lock without noticing.
     """
-    lease.check()
-    print(f"writing with token {lease.token}")
+    lock.check()
+    print(f"writing with token {lock.token}")
 
 
 with (
     Peer("a", {"a": "127.0.0.1:8047"}, [], data_dir="locks", secret="demo") as peer,
-    peer.lock("report", ttl=10) as lease,  # renewed until the end of the block
+    peer.lock("report", ttl=10) as lock,  # renewed until the end of the block
 ):
-    write_report(lease)
-    write_report(lease)
+    write_report(lock)
+    write_report(lock)

@@ -7,8 +7,9 @@ database on any host with `python orders_to_sqlite.py`.
 import contextlib
 import sqlite3
 import sys
+from itertools import islice
 
-from zmqraft import Observer, Peer, Replicated, command
+from zmqraft import Observer, Peer, Replicated, Table, command
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
@@ -17,12 +18,12 @@ class Orders(Replicated):
     """An outbox of the orders that are not yet in the database, by number."""
 
     def __init__(self) -> None:
-        self.pending: dict[int, str] = {}
+        self.pending: Table[int, str] = Table()
 
     @command
     def add(self, text: str) -> int:
-        self.pending[self.log_index] = text
-        return self.log_index
+        self.pending[self.revision] = text
+        return self.revision
 
     @command
     def remove(self, numbers: list[int]) -> None:
@@ -44,9 +45,7 @@ def write_orders() -> None:
     ):
         database.execute("CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, text TEXT)")
         for _ in observer.changes(orders):
-            with observer.reading():
-                batch = dict(orders.pending)
-            if batch:
+            while batch := dict(islice(orders.pending.items(), 1000)):
                 with database:  # one transaction
                     # Orders may be redelivered after a crash. The primary key deduplicates them.
                     database.executemany("INSERT OR IGNORE INTO orders VALUES (?, ?)", batch.items())

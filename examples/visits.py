@@ -3,14 +3,14 @@
 import sys
 import time
 
-from zmqraft import Peer, Replicated, command
+from zmqraft import Peer, Replicated, Table, command
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Visits(Replicated):
     def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+        self.counts: Table[str, int] = Table()
 
     @command
     def add(self, page: str) -> int:

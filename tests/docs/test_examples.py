@@ -10,19 +10,19 @@ from pathlib import Path
 from support.command import free_ports
 from support.local_cluster import cluster_settings, wait_for
 from support.process import PYTHON, run_process
+from zmqraft.client import ZmqRaftClient
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import Settings
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-SECRET = b"name of the cluster"
 
 
 @contextlib.contextmanager
-def cluster(directory: Path, size: int) -> Iterator[list[str]]:
+def cluster(directory: Path, size: int, secret: bytes = b"name of the cluster") -> Iterator[list[str]]:
     """Run a cluster, and yield the ports of its peers."""
     with contextlib.ExitStack() as stack:
         settings = [
-            Settings(id=each.id, peers=each.peers, secret=SECRET, data=each.data)
+            Settings(id=each.id, peers=each.peers, secret=secret, data=each.data)
             for each in cluster_settings(directory, size)
         ]
         peers = [stack.enter_context(build_peer(each)) for each in settings]
@@ -69,10 +69,12 @@ def test_lock(tmp_path: Path) -> None:
     assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
 
 
-def test_counter_import_is_idempotent(tmp_path: Path) -> None:
-    path = tmp_path / "visits.txt"
-    path.write_text("41\n")
-    ports = [str(port) for port in free_ports(1)]
-    for total in (42, 43):
-        lines = ["visits was 41 after the import", f"and is {total} after an increment"]
-        assert run("migrate_a_counter.py", ports, tmp_path, str(path)) == lines
+def test_log_import_resumes(tmp_path: Path) -> None:
+    with (
+        cluster(tmp_path, 3, b"votes") as ports,
+        ZmqRaftClient([f"127.0.0.1:{port}" for port in ports], secret=b"votes") as client,
+    ):
+        ports = [*ports, str(*free_ports(1))]
+        for names, counts in ([b"Ada"] * 1500, {"Ada": 1500}), ([b"Bob", b"Ada"], {"Ada": 1501, "Bob": 1}):
+            list(client.request_updates(names))
+            assert run("import_a_log.py", ports, tmp_path) == [str(counts)]

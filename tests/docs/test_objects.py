@@ -1,36 +1,65 @@
-"""The code blocks in docs/objects.md and docs/troubleshooting.md print the documented output."""
+"""The code blocks in the pages about replicated objects print the documented output."""
 
 from __future__ import annotations
 
 import re
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
 from support.command import free_ports
 from support.process import run_process
+from zmqraft import ObjectLimits
 
 ROOT = Path(__file__).parent.parent.parent
-TEXT = "".join((ROOT / f"docs/{name}.md").read_text(encoding="utf-8") for name in ("objects", "troubleshooting"))
-BLOCKS = re.findall(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```$)?", TEXT, re.MULTILINE | re.DOTALL)
+
+
+def read(page: str) -> str:
+    return (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
+
+
+def blocks(page: str) -> list[tuple[str, str]]:
+    """Return the programs of a page, each with its output."""
+    return re.findall(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```$)?", read(page), re.MULTILINE | re.DOTALL)
+
+
+QUICK_START, *OBJECTS = blocks("objects")
+PROGRAMS = {"objects": OBJECTS, "troubleshooting": blocks("troubleshooting")}
+
+
+def check(source: str, output: str, directory: Path, port: int) -> None:
+    path = directory / "program.py"
+    path.write_text(source.replace("8047", str(port)), encoding="utf-8")
+    command: list[str | Path] = [sys.executable, "-W", "error", path]
+    if count := source.count("def test_"):
+        # An installed zmqraft already registers the plugin, and pytest refuses to load it twice.
+        command = [sys.executable, "-m", "pytest", "-qq", "-p", "no:zmqraft", "-p", "zmqraft.pytest_plugin", path]
+        output = f"{'.' * count}  [100%]\n"
+    assert output
+    result = run_process(*command, cwd=directory)
+    assert (re.sub("  +", "  ", result.stdout), result.stderr) == (output, "")
 
 
 def test_first_block_matches_counter_example() -> None:
-    """`test_processes.py` runs it."""
+    """`test_recipes.py` runs it."""
     example = (ROOT / "examples/counter.py").read_text(encoding="utf-8")
-    assert BLOCKS[0] == (re.sub(r"^#.*\n|  #.*", "", example), "")
-    assert all(output or "def test_" in source for source, output in BLOCKS[1:])
+    assert (re.sub(r"^#.*\n|  #.*", "", example), "") == QUICK_START
 
 
-@pytest.mark.parametrize(("source", "output"), BLOCKS[1:], ids=range(1, len(BLOCKS)))
-def test_code_block(source: str, output: str, tmp_path: Path) -> None:
-    path = tmp_path / "program.py"
-    path.write_text(source.replace("8047", str(free_ports(1)[0])), encoding="utf-8")
-    command: list[str | Path] = [sys.executable, "-W", "error", path]
-    if "def test_" in source:
-        # An installed zmqraft already registers the plugin, and pytest refuses to load it twice.
-        command = [sys.executable, "-m", "pytest", "-qq", "-p", "no:zmqraft", "-p", "zmqraft.pytest_plugin", path]
-        output = ".  [100%]\n"
-    result = run_process(*command, cwd=tmp_path)
-    assert (re.sub("  +", "  ", result.stdout), result.stderr) == (output, "")
+@pytest.mark.parametrize(("page", "number"), [(page, n) for page in PROGRAMS for n in range(len(PROGRAMS[page]))])
+def test_code_block(page: str, number: int, tmp_path: Path) -> None:
+    check(*PROGRAMS[page][number], tmp_path, *free_ports(1))
+
+
+def test_successive_versions_share_their_data(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    for source, output in blocks("deploys"):
+        check(source, output, tmp_path, port)
+
+
+def test_limits_table_is_complete() -> None:
+    rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+)( s| MiB|) \|", read("objects"), re.MULTILINE)
+    table = {name: float(value.replace(",", "")) * (2**20 if unit == " MiB" else 1) for name, value, unit in rows}
+    assert table == asdict(ObjectLimits())

@@ -88,7 +88,7 @@ def test_shared_state(cluster: ScriptCluster) -> None:
 
 
 def test_rate_limiting(cluster: ScriptCluster) -> None:
-    write(cluster, "flask_workers.py", ("minutes=1", "seconds=3"))
+    write(cluster, "flask_workers.py", ("call_later(60", "call_later(3"))
     hosts = dict(zip(PEERS, (f"127.0.0.1:{port}" for port in free_ports(3)), strict=True))
     for peer, address in hosts.items():
         cluster.python(peer, "-m", "gunicorn", "flask_workers:app", "--bind", address, "--workers", "2", PEER=peer)
@@ -155,7 +155,7 @@ def test_job_queue(cluster: ScriptCluster) -> None:
     """Jobs of crashed or stalled workers are requeued."""
     take = 'print("took", text), time.sleep(0 if me == "c" else 3600)'
     ready = ("as peer:", 'as peer:\n        print("ready")')
-    write(cluster, "job_queue.py", ("minutes=1", "seconds=3"), ("time.sleep(1)", take), ready)
+    write(cluster, "job_queue.py", ("call_later(60", "call_later(3"), ("time.sleep(1)", take), ready)
     for peer in PEERS:
         cluster.python(peer, "job_queue.py", peer)
     cluster.wait_for_lines("c", "ready")
@@ -172,7 +172,7 @@ def test_job_queue(cluster: ScriptCluster) -> None:
 
 
 def test_service_discovery(cluster: ScriptCluster) -> None:
-    write(cluster, "service_registry.py", ("address),", "address, ttl=1),"))
+    write(cluster, "service_registry.py", ("ttl=10", "ttl=2"))
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
     for name, port in services.items():
         service, host = name.split("-")
