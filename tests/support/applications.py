@@ -22,19 +22,22 @@ _ADDRESSES = ("127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247")
 
 _SOURCE = """
 import json, logging, os, sys, threading
-from zmqraft import Client, KeyValue, Observer, Peer, RequestTimeoutError
+from zmqraft import *
 from zmqraft.client import ZmqRaftSubscriber
 
 logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(message)s")
-node, peers, options = json.loads(sys.argv[1])
+node, peers, options, code = json.loads(sys.argv[1])
 kv, indexes = KeyValue(), [0]
+objects = [kv]
+exec(code)
 if node == "subscriber":
     peer = ZmqRaftSubscriber([*peers.values()], **options)
     threading.Thread(target=lambda: [indexes.append(entry.index) for entry in peer], daemon=True).start()
 elif node == "client":
     peer = Client([*peers.values()], **options)
 else:
-    peer = Peer(node, peers, kv, wait=False, **options) if node in peers else Observer(peers, kv, wait=False, **options)
+    options["wait"] = False
+    peer = Peer(node, peers, objects, **options) if node in peers else Observer(peers, objects, **options)
     peer.start()
 
 def put(key, value, timeout):
@@ -43,8 +46,14 @@ def put(key, value, timeout):
     except RequestTimeoutError:
         return None
 
+def error_of(function, *arguments):
+    try:
+        function(*arguments)
+    except Exception as error:
+        return repr(error)
+
 def status():
-    return peer._node.raft.status().result()
+    return peer._node.peer.status().result()
 
 for line in sys.stdin:
     print(json.dumps(eval(line)))
@@ -97,8 +106,11 @@ class KeyValueCluster(ProcessCluster):
         self.network = network
         self.callback(self._print_logs)
 
-    def launch(self, node: str, *, listed: Sequence[str] = (), **options: Any) -> Process:
-        """Start a node. ``listed`` is its peer list, by default all peers, and ``options`` go to its constructor."""
+    def launch(self, node: str, *, listed: Sequence[str] = (), code: str = "", **options: Any) -> Process:
+        """Start a node. ``listed`` is its peer list, by default all peers, and ``options`` go to its constructor.
+
+        ``code`` runs first, and may extend the list ``objects`` and the dict ``options``.
+        """
         own = {"secret": SECRET}
         if self._client_key:
             own["keys"] = str(self.keys / node if node in self.urls else self._client_key)
@@ -106,7 +118,7 @@ class KeyValueCluster(ProcessCluster):
             own["data_dir"] = str(self.directory / "data")
             if self.network:
                 own["pub"] = f"tcp://{self.network.name(node)}:{PORT + 1}"
-        arguments = json.dumps([node, {each: self.urls[each] for each in listed or self.urls}, own | options])
+        arguments = json.dumps([node, {each: self.urls[each] for each in listed or self.urls}, own | options, code])
         prefix = self.network.prefix(node) if self.network else ()
         return self.adopt(node, Process(*prefix, sys.executable, "-u", "-c", _SOURCE, arguments))
 
@@ -129,7 +141,7 @@ class KeyValueCluster(ProcessCluster):
                 time.sleep(0.05)
 
     def put(self, node: str, key: str, value: object = 1, timeout: float = WAIT_TIMEOUT_S) -> int | None:
-        """Write through a node. Return the log index, or None after a timeout."""
+        """Write through a node. Return the revision, or None after a timeout."""
         return self.evaluate(node, f"put({key!r}, {value!r}, {timeout})")
 
     def settle(self) -> list[str]:

@@ -8,6 +8,7 @@ peer is never left half started or half closed.
 from __future__ import annotations
 
 import asyncio
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
@@ -143,8 +144,8 @@ class _LoopAdapter(zmqraft.api.StateMachineBase):
         task.add_done_callback(self._tasks.discard)
 
     async def finish(self) -> None:
-        """Wait for the handlers that are still running."""
-        while self._tasks:
+        """Wait for the handlers that are still running, unless the caller is one of them or has another loop."""
+        while self._tasks and asyncio.get_running_loop() is self._loop and asyncio.current_task() not in self._tasks:
             await asyncio.wait(self._tasks)
 
 
@@ -156,7 +157,10 @@ class ZmqRaft(PeerProperties):
         self._peer: ThreadedPeer | None = None
         self._adapter: _LoopAdapter | None = None
         self._loop: asyncio.AbstractEventLoop
-        self._closed_event: asyncio.Event
+        self._closed_event = asyncio.Event()
+        self._is_started = self._is_closed = False
+        # Held while the peer is built and started, so that `close` cannot miss it.
+        self._starting = threading.Lock()
 
     @property
     def peer(self) -> ThreadedPeer:
@@ -166,7 +170,7 @@ class ZmqRaft(PeerProperties):
             ClosedError: The peer has not been started.
         """
         if self._peer is None:
-            raise ClosedError("the peer is not started")
+            raise ClosedError("the peer is closed" if self._is_closed else "the peer is not started")
         return self._peer
 
     def _running(self) -> ThreadedPeer:
@@ -188,9 +192,11 @@ class ZmqRaft(PeerProperties):
         Raises:
             ConfigurationError: An address or the data directory cannot be used.
             StorageError: The stored data cannot be used.
+            ClosedError: The peer was already started or closed.
         """
-        self._loop = asyncio.get_running_loop()
-        self._closed_event = asyncio.Event()
+        if self._is_started or self._is_closed:
+            raise ClosedError("this peer was already started or closed; create a new one")
+        self._is_started, self._loop = True, asyncio.get_running_loop()
         try:
             await uninterrupted(self._start)
         except BaseException:
@@ -198,10 +204,19 @@ class ZmqRaft(PeerProperties):
             raise
 
     def _start(self) -> None:
-        peer, self._adapter = self._make(self._loop)
-        self._peer = peer
-        peer.on("close", self._notify_closed)
-        peer.start()
+        with self._starting:
+            if not self._is_closed:
+                self._peer, self._adapter = self._make(self._loop)
+                self._peer.on("close", self._notify_closed)
+            if self._is_closed:
+                raise ClosedError("the peer was closed while it was starting")
+            self.peer.start()
+
+    def _close(self) -> None:
+        with self._starting:
+            peer = self._peer
+        if peer is not None:
+            peer.close()
 
     def _notify_closed(self) -> None:
         # A closed loop has no waiters.
@@ -210,8 +225,8 @@ class ZmqRaft(PeerProperties):
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
-        if self._peer is not None:
-            await uninterrupted(self._peer.close)
+        self._is_closed = True
+        await uninterrupted(self._close)
         if self._adapter is not None:
             await self._adapter.finish()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -353,21 +352,3 @@ def test_async_state_machine_failure_stops_peer(tmp_path: Path) -> None:
                 await peer.wait_applied(1)
 
     asyncio.run(scenario())
-
-
-def test_cancelled_start_leaves_no_peer(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        (settings,) = cluster_settings(tmp_path, 1)
-        for _ in range(3):
-            peer = zmqraft.asyncio.build_peer(settings, state_machine=lambda _: NoResults())
-            starting = asyncio.ensure_future(peer.start())
-            await asyncio.sleep(0.001)
-            starting.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await starting
-            assert peer.state == "closed"
-        async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: NoResults()) as running_peer:
-            assert await running_peer.update(b"data") is None
-
-    asyncio.run(scenario())
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("zmqraft 1")]

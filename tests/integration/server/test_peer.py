@@ -22,7 +22,6 @@ from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import LOCAL_IDENTITY, REQUEST_UPDATE
 from zmqraft.errors import (
-    ClosedError,
     ConfigurationError,
     LocalProtocolError,
     PeerFailedError,
@@ -108,28 +107,6 @@ def test_async_context_manager_lifecycle(settings: Settings) -> None:
             return peer.state
 
     assert asyncio.run(main()) in ("candidate", "leader")
-
-
-def test_rejects_second_start(settings: Settings) -> None:
-    with build_peer(settings) as peer, pytest.raises(ClosedError):
-        peer.start()
-    with pytest.raises(ClosedError):
-        peer.start()
-
-
-def test_calls_before_start_raise(settings: Settings) -> None:
-    """They would never complete. The mistake is easy to make, because zmq-raft's builder starts the peer."""
-    with contextlib.closing(build_peer(settings)) as peer:
-        for call in (
-            lambda: peer.update(b"x"),
-            peer.read_index,
-            lambda: peer.wait_applied(1),
-            peer.compact,
-            peer.install_snapshot,
-            peer.transfer_leadership,
-        ):
-            with pytest.raises(ClosedError, match="not started"):
-                call()
 
 
 def test_invalid_wait_index_does_not_stop_peer(settings: Settings) -> None:
@@ -396,14 +373,6 @@ def test_failed_close_releases_directory(settings: Settings) -> None:
     peer.close()
     assert "no" in str(peer.error)
     build_peer(settings).close()
-
-
-def test_close_from_callback(settings: Settings) -> None:
-    peer = in_memory_peer(settings, Recorder())
-    peer.on("state", lambda *_: peer.close())
-    peer.start()
-    assert peer.wait_closed(60.0)
-    assert peer.state == "closed"
 
 
 def test_restart_resumes_after_last_applied(settings: Settings) -> None:

@@ -73,6 +73,10 @@ class Applier:
         """Whether `submit` may be called."""
         return self._thread is None or self._thread.queued_count < _QUEUE_MAX
 
+    def in_applier_thread(self) -> bool:
+        """Return whether the caller runs in the thread that `close` joins."""
+        return self._thread is not None and self._thread.is_current()
+
     def submit(self, batch: EntryBatch, term: int, *, inline: bool = False) -> None:
         """Apply a batch. With ``inline``, apply it in the calling thread; the applier thread must then be idle."""
         if inline:

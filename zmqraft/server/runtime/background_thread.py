@@ -23,6 +23,10 @@ class BackgroundThread:
         """The number of functions that have not started yet."""
         return self._queue.qsize()
 
+    def is_current(self) -> bool:
+        """Return whether the caller runs in this thread."""
+        return self._thread is threading.current_thread()
+
     def submit(
         self,
         work: Callable[[], _Result],
@@ -52,7 +56,7 @@ class BackgroundThread:
             False if the thread was abandoned because it was still running after ``timeout`` seconds.
         """
         self._queue.put(None)
-        if self._thread is threading.current_thread():
+        if self.is_current():
             return True
         self._thread.join(timeout)
         return not self._thread.is_alive()

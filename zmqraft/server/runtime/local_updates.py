@@ -10,20 +10,23 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import zmq
 
-from zmqraft.client.arguments import Bytes
+from zmqraft.client.arguments import Bytes, deadline_after
 from zmqraft.client.clients import ZmqRaftClient
 from zmqraft.client.io.io_thread import check_process
-from zmqraft.errors import ClosedError, ResultForgottenError
+from zmqraft.client.session.requests import Request, RequestContext
+from zmqraft.errors import ClosedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.server.config.settings import Settings
@@ -47,6 +50,15 @@ class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     _instance = None
 
 
+class _Timer(Request):
+    """A request that is never sent, so that it can only time out."""
+
+    __slots__ = ()
+
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        return False
+
+
 class InternalClient(ZmqRaftClient):
     """A client inside a peer, which learns of leader and membership changes directly from that peer.
 
@@ -67,6 +79,14 @@ class InternalClient(ZmqRaftClient):
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
         """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known."""
         self._driver.call(partial(self._session.follow, leader_id, peers))
+
+    def start_timer(self, deadline: float) -> Future[None]:
+        """Return a future that fails with RequestTimeoutError at a monotonic time, even if the peer's threads hang."""
+        return cast("Future[None]", self._send(_Timer([b""]), max(deadline - time.monotonic(), 1e-6)))
+
+    def in_io_thread(self) -> bool:
+        """Return whether the caller runs in the client's thread."""
+        return not self._driver.can_wait()
 
 
 class LocalUpdates:
@@ -96,7 +116,7 @@ class LocalUpdates:
 
     def update(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[Any]:
         """See `ZmqRaft.update`."""
-        client = self._open_client()
+        client, deadline = self._open_client(), _deadline(timeout)
         update = _LocalUpdate(request_id or new_request_id())
         with self._lock:
             self._updates.setdefault(update.request_id, []).append(update)
@@ -106,7 +126,7 @@ class LocalUpdates:
             self._discard(update)
             raise
         update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
-        commit_future.add_done_callback(lambda future: self._on_committed(update, future))
+        commit_future.add_done_callback(lambda future: self._on_committed(update, deadline, future))
         return update.future
 
     def wait_applied(self, index: int) -> Future[int]:
@@ -121,11 +141,16 @@ class LocalUpdates:
 
     def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
-        future: Future[int] = Future()
+        future, deadline = Future[int](), _deadline(timeout)
         read_future = self._open_client().submit_read_index(timeout=timeout)
         future.add_done_callback(lambda done: read_future.cancel() if done.cancelled() else None)
-        read_future.add_done_callback(lambda done: self._on_read_index(future, done))
+        read_future.add_done_callback(lambda done: self._on_read_index(future, deadline, done))
         return future
+
+    def in_client_thread(self) -> bool:
+        """Return whether the caller runs in the thread that `close` joins."""
+        client = self._client
+        return client is not None and client.in_io_thread()
 
     def on_cluster_change(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
         """Redirect in-flight and future requests to the leader, if it is known. Called in the peer's thread.
@@ -159,7 +184,7 @@ class LocalUpdates:
         """Fail all pending futures with ClosedError. ``reason`` is the error that stopped the peer, if any."""
         with self._lock:
             self._closed, self._reason = True, reason
-            client, self._client = self._client, None
+            client = self._client
             futures = [update.future for duplicates in self._updates.values() for update in duplicates]
             futures += [future for _, _, future in self._waiters]
             self._updates.clear()
@@ -209,19 +234,34 @@ class LocalUpdates:
 
     # --- in the client's thread -------------------------------------------------------------------------------------
 
-    def _on_committed(self, update: _LocalUpdate, commit_future: Future[int]) -> None:
+    def _on_committed(self, update: _LocalUpdate, deadline: float, commit_future: Future[int]) -> None:
         try:
             index = commit_future.result()
-            self.wait_applied(index).add_done_callback(lambda applied: self._finish(update, index, applied))
+            self._wait_applied_until(index, deadline).add_done_callback(partial(self._finish, update, index))
         except Exception as error:
             self._discard(update)
             _fail(update.future, self._closed_error() if self._closed else error)
 
-    def _on_read_index(self, future: Future[int], read_future: Future[int]) -> None:
+    def _on_read_index(self, future: Future[int], deadline: float, read_future: Future[int]) -> None:
         try:
-            self.wait_applied(read_future.result()).add_done_callback(lambda applied: _copy(applied, future))
+            index = read_future.result()
+            self._wait_applied_until(index, deadline).add_done_callback(partial(_copy, future, index))
         except Exception as error:
             _fail(future, self._closed_error() if self._closed else error)
+
+    def _wait_applied_until(self, index: int, deadline: float) -> Future[int]:
+        """Like `wait_applied`, but cancel the future at the deadline."""
+        applied = self.wait_applied(index)
+
+        def expire(timer: Future[None]) -> None:
+            if not timer.cancelled() and isinstance(timer.exception(), RequestTimeoutError):
+                applied.cancel()
+
+        if deadline < math.inf and not applied.done():
+            timer = self._open_client().start_timer(deadline)
+            timer.add_done_callback(expire)
+            applied.add_done_callback(lambda _: timer.cancel())
+        return applied
 
     # --- after entries are applied, in any thread -------------------------------------------------------------------
 
@@ -242,20 +282,26 @@ class LocalUpdates:
 
     def _finish(self, update: _LocalUpdate, index: int, applied: Future[int]) -> None:
         self._discard(update)
-        if applied.exception() is not None:
-            _copy(applied, update.future)
+        if applied.cancelled() or applied.exception() is not None:
+            _copy(update.future, index, applied)
         elif update.is_applied:
             _resolve(update.future, update.result)
         else:
             _fail(update.future, ResultForgottenError(index))
 
 
-def _copy(source: Future[Any], future: Future[Any]) -> None:
-    """Copy the outcome of a completed future to another future."""
-    if (error := source.exception()) is not None:
+def _deadline(timeout: float | None) -> float:
+    return math.inf if timeout is None else deadline_after(timeout, time.monotonic())
+
+
+def _copy(future: Future[Any], index: int, applied: Future[int]) -> None:
+    """Pass on the outcome of waiting for an entry."""
+    if applied.cancelled():
+        _fail(future, RequestTimeoutError(f"entry {index} is committed, but this peer did not apply it in time"))
+    elif (error := applied.exception()) is not None:
         _fail(future, error)
     else:
-        _resolve(future, source.result())
+        _resolve(future, applied.result())
 
 
 def _resolve(future: Future[Any], result: Any) -> None:

@@ -1,0 +1,24 @@
+"""Clusters whose peers a test starts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.embedded import Cluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """The members a, b and c."""
+    with Cluster(tmp_path) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def single(tmp_path: Path) -> Iterator[Cluster]:
+    """The only member, a."""
+    with Cluster(tmp_path, "a") as cluster:
+        yield cluster

@@ -1,0 +1,155 @@
+"""Peers with replicated objects in this process, and a small application for them."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import wait_for
+from zmqraft import Client, KeyValue, Observer, Peer, Replicated, RequestError, Table, command, query
+from zmqraft.cli.keys import create_key
+from zmqraft.protocol.url import with_key
+from zmqraft.server import ZmqRaft
+
+SECRET = "sekret"
+#: What `Shop.call` runs, by name.
+HOOKS: dict[str, Callable[[Shop], Any]] = {}
+
+
+class TooManyError(Exception):
+    pass
+
+
+@dataclass
+class Item:
+    name: str
+    count: int = 1
+
+
+class Shop(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+        self.items: Table[str, Item] = Table()
+        self.settings = KeyValue()
+
+    @command
+    def add(self, amount: int = 1) -> int:
+        self.total += amount
+        return self.total
+
+    @command
+    def put(self, item: Item) -> Item | None:
+        """Return the item that was replaced."""
+        old, self.items[item.name] = self.items.get(item.name), item
+        if self.add(item.count) > 100:
+            raise TooManyError(self.total)
+        return old
+
+    @command
+    def call(self, hook: str) -> Any:
+        return HOOKS[hook](self)
+
+    @query
+    def get_total(self, factor: int = 1) -> int:
+        return self.total * factor
+
+
+class Cluster(contextlib.ExitStack):
+    """Blocking peers. Leaving ``with`` closes them, and their observers and clients.
+
+    Attributes:
+        peers: The latest peer that `start` has created, by id.
+        objects: Its objects.
+    """
+
+    def __init__(self, directory: Path, ids: str = "abc", *, has_keys: bool = False) -> None:
+        super().__init__()
+        self.directory = directory
+        self.keys = directory / "keys" if has_keys else None
+        self.urls = {peer_id: free_url() for peer_id in ids}
+        self.peers: dict[str, Peer] = {}
+        self.objects: dict[str, Any] = {}
+        if self.keys is not None:
+            self.urls = {each: with_key(url, create_key(self.keys / each, "peer")) for each, url in self.urls.items()}
+            for role in ("reader", "writer"):
+                create_key(self.keys / role, role)
+
+    def options(self, key: str = "writer") -> dict[str, Any]:
+        """Return the arguments that peers, observers and clients have in common."""
+        return {"secret": SECRET, "timeout": WAIT_TIMEOUT_S, "keys": self.keys and self.keys / key}
+
+    def peer(self, peer_id: str, objects: Any, cls: Callable[..., Any] = Peer, **options: Any) -> Any:
+        """Return a peer that is not started."""
+        return cls(peer_id, self.urls, objects, **{"data_dir": self.directory, **self.options(peer_id), **options})
+
+    def start(self, create: Callable[[], Any] = Shop, ids: str = "", *, wait: bool = True, **options: Any) -> Any:
+        """Start or restart peers, by default all. Return the first one and its objects."""
+        ids = ids or "".join(self.urls)
+        for peer_id in ids:
+            if peer_id in self.peers:
+                self.peers[peer_id].close()
+            self.objects[peer_id] = create()
+            self.peers[peer_id] = self.enter_context(self.peer(peer_id, self.objects[peer_id], wait=False, **options))
+        wait_for(lambda: not wait or all(self.peers[each].ready for each in ids), f"the peers {ids}")
+        return self[ids[0]]
+
+    def __getitem__(self, peer_id: str) -> tuple[Peer, Any]:
+        return self.peers[peer_id], self.objects[peer_id]
+
+    def observer(self, objects: Any, key: str = "writer", **options: Any) -> Observer:
+        return self.enter_context(Observer(self.urls, objects, **self.options(key), **options))
+
+    def client(self, key: str = "writer") -> Client:
+        return self.enter_context(Client(self.urls, **self.options(key)))
+
+    def raft(self, peer_id: str) -> ZmqRaft:
+        raft = self.peers[peer_id]._node.peer
+        assert isinstance(raft, ZmqRaft)
+        return raft
+
+    def elect(self, peer_id: str) -> None:
+        """Make a peer the leader."""
+
+        def is_leader() -> bool:
+            for raft in map(self.raft, self.peers.keys() - {peer_id}):
+                if raft.state == "leader":
+                    with contextlib.suppress(RequestError):
+                        raft.transfer_leadership(peer_id).result(WAIT_TIMEOUT_S)
+                        wait_for(lambda raft=raft: raft.leader_id is not None, "a leader")
+            return self.raft(peer_id).state == "leader"
+
+        wait_for(is_leader, f"{peer_id} to lead")
+
+    def compact(self, peer_id: str) -> None:
+        """Replace the log of a peer with a snapshot."""
+        self.peers[peer_id].refresh()
+        self.raft(peer_id).compact(force=True).result(WAIT_TIMEOUT_S)
+
+    def corrupt(self, peer_id: str) -> None:
+        """Change a record in a peer's memory, as a bit flip would."""
+
+        def flip() -> None:
+            replica = self.peers[peer_id]._node.replica
+            store = replica.state.store
+            spaces = store.spaces | {"Shop": store.space("Shop").write(b"total", b"\x63")}
+            replica.state = replica.state._replace(store=store._replace(spaces=spaces))
+
+        self.peers[peer_id].refresh()
+        with self.stalled(peer_id):
+            flip()
+
+    @contextlib.contextmanager
+    def stalled(self, peer_id: str) -> Iterator[None]:
+        """Block the Raft thread of a peer, as a hanging disk would."""
+        is_stalled, may_continue = threading.Event(), threading.Event()
+        self.raft(peer_id).call_soon(lambda: is_stalled.set() or may_continue.wait())
+        try:
+            assert is_stalled.wait(WAIT_TIMEOUT_S)
+            yield
+        finally:
+            may_continue.set()
