@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import partial
@@ -49,6 +50,18 @@ class _AsyncCaller(Locking):
 
     def _new_signal(self) -> LoopSignal:
         return LoopSignal(asyncio.get_running_loop())
+
+    async def _close_channel(self) -> None:
+        """Close the channel in its own event loop, because the driver is not thread-safe."""
+        driver = getattr(self._channel, "driver", None)
+        if (
+            isinstance(driver, LoopDriver)
+            and driver.loop.is_running()
+            and driver.loop is not asyncio.get_running_loop()
+        ):
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close_channel(), driver.loop))
+        else:
+            self._channel.close()
 
 
 #: The futures of peers starting in the main thread.
@@ -130,6 +143,7 @@ class Peer(PeerBase, _AsyncCaller):
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """
+        self._channel.check_process()
         self._node.claim_start()  # first, so that a second start() cannot close a running peer
         try:
             self._channel.open(LoopDriver(self._channel.session, self._options))
@@ -174,10 +188,11 @@ class Peer(PeerBase, _AsyncCaller):
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
-        try:
-            await uninterrupted(self._node.close)
-        finally:
-            self._channel.close()
+        if self._channel.process_id == os.getpid():
+            try:
+                await uninterrupted(self._node.close)
+            finally:
+                await self._close_channel()
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
         """Run a command on the leader, as a transaction: ``await peer.apply(counter.add, 5)``.
@@ -288,7 +303,7 @@ class Client(ClientBase, _AsyncCaller):
 
     async def close(self) -> None:
         """Close the connections. Pending calls fail with `~zmqraft.errors.ClosedError`. Idempotent."""
-        self._channel.driver.close()
+        await self._close_channel()
 
     async def __aenter__(self) -> Self:
         return self

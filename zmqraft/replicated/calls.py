@@ -84,6 +84,10 @@ class Channel:
     def __init__(self, session: CallSession) -> None:
         self.session = session
 
+    def close(self) -> None:
+        """Fail the pending calls, and stop the driver. Idempotent."""
+        self.driver.close()
+
     def check(self) -> None:
         """Raise an exception if the caller must not make a call now."""
         if running.source is not None:

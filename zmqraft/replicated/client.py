@@ -195,7 +195,7 @@ class Client(ClientBase, Locking):
 
     def close(self) -> None:
         """Close the connections. Pending calls fail with `~zmqraft.errors.ClosedError`. Idempotent."""
-        self._channel.driver.close()
+        self._channel.close()
 
     def __enter__(self) -> Self:
         return self

@@ -189,6 +189,8 @@ class PeerBase(CallerBase):
         timeout: float | None = TIMEOUT,
     ) -> None:
         options = client_options(secret, keys)
+        if not isinstance(limits, ObjectLimits | None):
+            raise TypeError(f"limits must be an ObjectLimits, not {shown(limits)}")
         _check_peers(peers)
         if plain is not None:
             _check_peers(plain)
@@ -307,6 +309,8 @@ class PeerBase(CallerBase):
         return self._call(Kind.COMMAND, command.name, definition.codec, command.method.bind(args, kwargs))
 
     async def _drop(self, name: str) -> None:
+        if not isinstance(name, str):
+            raise TypeError(f"drop() needs the name of an object, such as 'Counter', not a {type(name).__name__}")
         result = await self._request(Kind.COMMAND, DROP, name.encode())
         if not result.startswith(RETURNED):
             raise decode_refusal(result)
@@ -403,6 +407,7 @@ class Peer(PeerBase, Locking):
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """
+        self._channel.check_process()
         self._node.claim_start()
         atexit.register(self.close)
         try:

@@ -57,6 +57,10 @@ class LeaderClock:
             if member_id in members and now < reported_at + _REPORT_TTL
         }
 
+    def awaited(self, members: Collection[str], now: float) -> Collection[str]:
+        """Return the members that may be reachable: all of them, until they have had time to report to this leader."""
+        return members if now < self.started_at + REPORT_INTERVAL else self.reachable(members, now)
+
     def read(self, members: Collection[str], now: float, wall_seconds: float) -> tuple[int, int] | None:
         """Return the cluster time and the uptime in microseconds, or None while the time is unknown."""
         wall_us, majority = int(wall_seconds * 1e6), len(members) // 2 + 1

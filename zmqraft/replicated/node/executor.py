@@ -326,9 +326,11 @@ class Executor:
         else:
             lagging = migration.lagging_members(target.definition, self._spaces, self.members)
             reason, is_temporary = f"the upgrade of {root} waits for the new code on {', '.join(lagging)}", True
-        reachable = self._clock.reachable(self.members, services.now())
+        reachable = self._clock.reachable(self.members, now := services.now())
         if (successor := manifests.successor(self._spaces, name, services.peer_id, reachable)) is not None:
             self._successor, is_temporary = successor, True
+        elif manifests.successor(self._spaces, name, services.peer_id, self._clock.awaited(self.members, now)):
+            is_temporary = True
         if is_temporary:
             return Outcome(POSTPONED + reason.encode(), reason)
         return Outcome(refusal(CommandError(f"the call was not run: {reason}")), reason)

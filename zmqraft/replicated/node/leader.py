@@ -330,11 +330,10 @@ class Leader:
 
     def _missing_query(self, name: str, state: State) -> bytes:
         services, reason = self._services, missing_method(self._services, name, "query")
-        reachable = self._clock.reachable(self._members, services.now())
-        successor = manifests.successor(state.store.spaces, name, services.peer_id, reachable)
-        if successor is not None:
+        find_successor, now = partial(manifests.successor, state.store.spaces, name, services.peer_id), services.now()
+        if (successor := find_successor(self._clock.reachable(self._members, now))) is not None:
             self._peer.call_soon(partial(self._transfer_leadership, successor))
-        elif not self._engine.transfer.in_progress:
+        elif not (self._engine.transfer.in_progress or find_successor(self._clock.awaited(self._members, now))):
             return refusal(CommandError(reason))
         return POSTPONED + reason.encode()
 

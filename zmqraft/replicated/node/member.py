@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -187,6 +188,9 @@ class Member(ExclusiveStateMachine):
     def close(self) -> None:
         if self._leader is not None:
             self._leader.close()
+        # No later tick would abort an endless command.
+        for worker in self._workers:
+            worker.check(sys.float_info.max)
 
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller

@@ -210,13 +210,12 @@ class Node:
             else:
                 # Not a warning, because this is what the workers of a web server are meant to do.
                 logger.info("%s: another process runs this peer; this one takes over when that one ends", self.id)
-        self._spawn(self._run())
         with self._lock:
             if (error := self.error) is not None:
                 raise error
             self._driver = self.platform.start_driver(self._session)
             self._session.post = self._driver.post
-        self._driver.post(self._react)
+        self._driver.post(self._begin)
 
     def close(self) -> None:
         """Stop the node, and wait until its peer has released the data directory. Idempotent."""
@@ -284,6 +283,11 @@ class Node:
             self._driver.post(self._react)
 
     # --- background work; in the session's thread ---------------------------------------------------------------------
+
+    def _begin(self, now: float) -> None:
+        # Set the route before the first request, or a member would dial itself.
+        self._react(now)
+        self._spawn(self._run())
 
     def _react(self, now: float) -> None:
         if self.phase is not Phase.RUNNING:

@@ -119,7 +119,9 @@ class ThreadWorker:
             inner = dropwhile(lambda each: f"{each[0].f_globals.get('__name__')}.".startswith(_OUTER_MODULES), frames)
             stack = "".join(traceback.StackSummary.extract(inner).format())
             # This ends a Python loop, but not a blocking call or a loop that catches everything.
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(_Interrupt))
+            if thread.is_alive():
+                thread_id = ctypes.c_ulong(thread.ident or 0)
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(_Interrupt))
             self._abandoned.append(thread)
             self._thread, deadline = self._start(Aborted(stack)), math.inf
         if self._abandoned:

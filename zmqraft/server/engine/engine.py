@@ -422,6 +422,8 @@ class Engine:
                 self._drop("not allowed", None)
             else:
                 self._pass_on(self._on_request, frames, caller)
+        elif message_type in constants.OBJECT_TYPES:
+            self.deny(frames[:3], f"the cluster of {self.raft.id} has no replicated objects; check the addresses")
         elif message_type == constants.BOOTSTRAP:
             reason = self.admission.override(now)
             response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)
