@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, assert_type
 
 import zmqraft.asyncio
-from zmqraft import Client, KeyValue, Lease, Peer, RequestTimeoutError
+from zmqraft import Change, Client, KeyValue, Lease, Lock, Peer, RequestTimeoutError
 from zmqraft.api import LogBase, PeerHandle, PersistenceBase, StateMachineBase
 from zmqraft.client import (
     ClusterInfo,
@@ -21,8 +21,7 @@ from zmqraft.client import (
 )
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import NotLeaderError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols
-from zmqraft.replicated.key_value import Change
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server import BroadcastStateMachine, DataSettings, FileLog, PeerAddress, Settings, ZmqRaft, build_peer
 from zmqraft.storage import MemoryLog, MemoryPersistence
 
@@ -107,7 +106,7 @@ def lead(client: ZmqRaftPeerClient) -> str | None:
 
 def encode(configuration: ClusterConfiguration) -> list[bytes]:
     assert_type(configuration.urls, dict[str, str])
-    assert_type(zmqraft.new_request_id(), bytes)
+    assert_type(new_request_id(), bytes)
     return Protocols.REQUEST_CONFIG.encode_request(b"^", b"secret")
 
 
@@ -145,19 +144,24 @@ def use_objects(peer: Peer, store: KeyValue) -> None:
     with Client(["127.0.0.1"], secret="secret") as client:
         assert_type(client.apply(KeyValue.put, "key", "value", revision=0), int)
         assert_type(client.query(KeyValue.items), dict[str, Any])
-    with peer.lock("name") as lease:
+        for change in KeyValue.watch(client, "prefix"):
+            assert_type(change, Change[str, Any])
+    with peer.lock("name", timeout=0) as lock, peer.lease(ttl=10) as lease:
+        assert_type(lock, Lock)
         assert_type(lease, Lease)
+        peer.apply(store.put, "token", lock.token, lease=lease.id)
     for change in store.watch(peer, "prefix"):
-        assert_type(change, Change)
+        assert_type(change, Change[str, Any])
 
 
 async def use_objects_in_asyncio(peer: zmqraft.asyncio.Peer, store: KeyValue) -> None:
     async with zmqraft.asyncio.Client({"a": "127.0.0.1"}, secret="secret") as client:
         assert_type(await client.query(KeyValue.items, "prefix"), dict[str, Any])
-    async with peer.lock("name") as lease:
-        assert_type(lease, Lease)
+    async with peer.lock("name") as lock:
+        assert_type(lock, zmqraft.asyncio.Lock)
+    assert_type(await peer.run_on_one("name", peer.refresh), None)
     async for change in store.watch(peer):
-        assert_type(change, Change)
+        assert_type(change, Change[str, Any])
 
 
 def listen(url: str) -> None:

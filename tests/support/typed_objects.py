@@ -1,11 +1,14 @@
-"""Type checkers accept right calls of replicated objects, and reject wrong ones.
+"""Type checkers accept valid calls of replicated objects, and reject invalid ones.
 
 `tests/unit/test_typing.py` runs mypy and pyright, which also report each ``type: ignore`` that is not needed.
 """
 
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import assert_type
 
-from zmqraft import Client, Observer, Peer, Replicated, command, query
+from zmqraft import Client, ObjectLimits, Observer, Peer, Queue, Replicated, Table, Timer, command, query
+from zmqraft.asyncio import Client as AsyncClient
 from zmqraft.asyncio import Peer as AsyncPeer
 
 
@@ -35,6 +38,57 @@ class Box(Replicated):
     @command
     def put(self, name: str) -> None:
         self.items[name] = 1
+
+
+class Office(Replicated):
+    def __init__(self) -> None:
+        self.seats: Table[tuple[str, int], str] = Table()
+        self.waiting: Queue[str] = Queue()
+        self.counters = Counters()
+
+    @command
+    def release(self, row: str, number: int) -> None:
+        del self.seats[row, number]
+
+    @command
+    def check_timers(self) -> None:
+        assert_type(self.call_later(600, self.release, "A", number=1), Timer)
+        assert_type(self.call_later(timedelta(hours=1), self.counters.add, "x").cancel(), bool)
+        assert_type((self.now, self.revision, self.version), tuple[datetime, int, int])
+        self.call_later(600, self.release, "A")  # type: ignore[call-arg]
+        self.call_later(600, self.release, "A", "1")  # type: ignore[arg-type]
+        self.call_later("600", self.release, "A", 1)  # type: ignore[arg-type]
+        self.call_later(600, self.counters.helper, "x")  # type: ignore[arg-type]
+        self.call_on_lease_end(1, self.release, 1, 1)  # type: ignore[arg-type]
+
+    @command
+    def check_collections(self) -> None:
+        assert_type(self.seats.get(("A", 1)), str | None)
+        assert_type([*self.seats.prefix(("A",)), *self.seats.range(("B", 1))], list[tuple[tuple[str, int], str]])
+        assert_type(next(reversed(self.seats.values())), str)
+        assert_type(self.waiting.popleft(), str)
+        assert_type(self.waiting[:2], list[str])
+        assert_type(Table({"x": b""}), Table[str, bytes])
+        self.seats["A"] = "ada"  # type: ignore[index]
+        self.seats["A", 1] = 5  # type: ignore[assignment]
+        self.waiting.append(5)  # type: ignore[arg-type]
+        print(self.misspelled)  # type: ignore[attr-defined]
+
+
+def check_options(peer: Peer, observer: Observer, client: Client, office: Office) -> None:
+    assert_type(peer.options(timeout=3).options(idempotency_key="order").apply(office.counters.add, "x"), int)
+    assert_type(observer.options(timeout=3), Observer)
+    assert_type(client.options(object="Office.counters", idempotency_key="order").apply(Counters.add, "x"), int)
+    peer.options(idempotency_key=5)  # type: ignore[arg-type]
+    peer.options(object="Office")  # type: ignore[call-arg]
+    ObjectLimits(command_timeout="5")  # type: ignore[arg-type]
+
+
+async def check_async_client(client: AsyncClient) -> None:
+    assert_type(await client.options(timeout=3).apply(Counters.add, "x"), int)
+    assert_type(await client.query(Counters.total), int)
+    await client.apply(Office.release, "A", "1")  # type: ignore[arg-type]
+    await client.query(Office.release, "A", 1)  # type: ignore[arg-type]
 
 
 def check(peer: Peer, counters: Counters, box: Box) -> None:

@@ -72,9 +72,8 @@ def test_imports_point_down(module: str) -> None:
 
 
 def test_no_import_cycles() -> None:
-    # The root imports `replicated` lazily, and that package still has a cycle around its `Node`.
-    exempt = [module for module in GRAPH if module == "zmqraft" or module.startswith("zmqraft.replicated")]
-    graphlib.TopologicalSorter(GRAPH | dict.fromkeys(exempt, ())).prepare()
+    # The root only re-exports `replicated`, and imports it lazily.
+    graphlib.TopologicalSorter(GRAPH | {"zmqraft": GRAPH["zmqraft"] - {"zmqraft.replicated"}}).prepare()
 
 
 def test_compiled_modules_import_only_the_lowest_layers() -> None:

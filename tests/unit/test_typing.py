@@ -23,6 +23,8 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     files = {path: path.read_text(encoding="utf-8") for path in sorted((HERE.parent / "examples").glob("*.py"))}
     shown = {*re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)} - {*files.values()}
+    # A block without an import is a fragment, whose names are undefined.
+    shown = {source for source in shown if re.search(r"^(from \S+ )?import ", source, re.MULTILINE)}
     assert shown
     # PySyncObj does not support type checkers.
     paths = [path for path, source in files.items() if "from pysyncobj" not in source]

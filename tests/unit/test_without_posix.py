@@ -26,7 +26,7 @@ CLIENTS = """
 import asyncio
 import zmqraft.asyncio
 import zmqraft.cli.commands, zmqraft.cli.top, zmqraft.common, zmqraft.monitor, zmqraft.utils
-from zmqraft import new_request_id
+from zmqraft.protocol import new_request_id
 from zmqraft.client import ZmqRaftClient
 
 with ZmqRaftClient({url!r}, secret="sekret") as client:
