@@ -148,10 +148,11 @@ class KeyValueCluster(ProcessCluster):
         """Check that every running node can write, or receives the writes. Return the running peers, leader first."""
         writers = [node for node in self.running if node != "subscriber"]
         with ThreadPoolExecutor(len(writers)) as pool:
-            indexes = list(pool.map(lambda node: self.put(node, "settled"), writers))
-        assert all(indexes), f"not all of {writers} can write: {indexes}"
-        self.wait(self.running.keys() & {"subscriber"}, f"indexes[-1] >= {max(indexes)}")
+            revisions = list(pool.map(lambda node: self.put(node, "settled"), writers))
+        assert all(revisions), f"not all of {writers} can write: {revisions}"
         peers = [node for node in self.urls if node in self.running]
+        index = max(self.evaluate(node, "status()['commitIndex']") for node in peers)
+        self.wait(self.running.keys() & {"subscriber"}, f"indexes[-1] >= {index}")
         self.wait(peers, "status()['state'] != 'Client'")
         return sorted(peers, key=lambda node: self.evaluate(node, "status()['state']") != "Leader")
 

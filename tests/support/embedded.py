@@ -131,12 +131,12 @@ class Cluster(contextlib.ExitStack):
         self.raft(peer_id).compact(force=True).result(WAIT_TIMEOUT_S)
 
     def corrupt(self, peer_id: str) -> None:
-        """Change a record in a peer's memory, as a bit flip would."""
+        """Add the attribute ``stray`` to the `Shop` in one peer's memory."""
 
         def flip() -> None:
             replica = self.peers[peer_id]._node.replica
             store = replica.state.store
-            spaces = store.spaces | {"Shop": store.space("Shop").write(b"total", b"\x63")}
+            spaces = store.spaces | {"Shop": store.space("Shop").write(b"stray", b"\x63")}
             replica.state = replica.state._replace(store=store._replace(spaces=spaces))
 
         self.peers[peer_id].refresh()

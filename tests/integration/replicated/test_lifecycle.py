@@ -27,7 +27,6 @@ from zmqraft import ClosedError, ConfigurationError, PeerFailedError, RequestTim
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import DataSettings, PeerAddress, Settings, ZmqRaft
-from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.storage import lock_directory
 
 CLASSES = [prefix + name for name in ("Peer", "Observer", "ZmqRaft") for prefix in ("", "asyncio.")]
@@ -52,6 +51,7 @@ class Subject(contextlib.ExitStack):
         self.is_hanging, self.may_continue = threading.Event(), threading.Event()
         self.threads = self.enter_context(ThreadPoolExecutor(8))
         self.loop = asyncio.new_event_loop()
+        self.loop.set_debug(True)  # detects calls from the wrong thread
         self.callback(self._stop_loop, self.threads.submit(self.loop.run_forever))
 
     def _stop_loop(self, running: Future[None]) -> None:
@@ -122,7 +122,7 @@ class Subject(contextlib.ExitStack):
         return consume() if inspect.isasyncgen(changes) else [*changes]
 
     def check_calls_raise(self, message: str) -> None:
-        for call in (self.write, self.read, self.wait, *[self.peer.compact for _ in range(self.is_raft)]):
+        for call in (self.write, self.read, self.wait):
             with pytest.raises((ClosedError, PeerFailedError), match=message):
                 self.run(call)
 
@@ -134,11 +134,10 @@ def descriptor_count() -> int:
 
 @pytest.fixture(scope="module", autouse=True)
 def _open_shared_resources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """The first peer of a process opens some that stay, such as the `PrivateContext`."""
+    """The first peer of a process opens some that stay, such as a ZeroMQ context."""
     with Cluster(tmp_path_factory.mktemp("first"), "a") as cluster:
         cluster.start()
         cluster.client().query(Shop.get_total)
-    assert not PrivateContext.instance().closed
     gc.freeze()  # for fast collections
     yield
     gc.unfreeze()
@@ -157,6 +156,10 @@ def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]
 def test_use_and_close_before_start(subject: Subject) -> None:
     peer = subject.create(has_quorum=False)
     subject.check_calls_raise("not started")
+    for name in ("compact", "install_snapshot", "transfer_leadership"):
+        if hasattr(peer, name):
+            with pytest.raises(ClosedError, match="not started"):
+                subject.run(getattr(peer, name))
     for closing in [subject.submit(peer.close) for _ in range(3)]:
         closing.result(WAIT_TIMEOUT_S)
     with pytest.raises(ClosedError, match="already started or closed"):

@@ -16,11 +16,11 @@ import pytest
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
-from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError, new_request_id
+from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import LocalProtocolError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.runtime.local_updates import LocalUpdates
 from zmqraft.testing.simulator import SimulatedCluster

@@ -1,0 +1,149 @@
+"""Members with different versions of the code, and data that other code has written."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from support.command import WAIT_TIMEOUT_S
+from support.embedded import SECRET, Cluster
+from support.local_cluster import admitted
+from zmqraft import CommandError, ConfigurationError, Replicated, RequestTimeoutError, command, query
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
+from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.server.runtime.builder import open_log, open_persistence
+
+
+class Old(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+
+    @command
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+
+
+class Extended(Old):
+    @command
+    def double(self) -> int:
+        self.total *= 2
+        return self.total
+
+    @query
+    def half(self) -> int:
+        return self.total // 2
+
+
+class RenamedCommand(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+
+    @command
+    def increment(self) -> int:
+        self.total += 1
+        return self.total
+
+
+class RenamedAttribute(Replicated):
+    def __init__(self) -> None:
+        self.count = 0
+
+
+class Upgraded(Old):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        self.total *= 100
+
+
+def deploy(cluster: Cluster, cls: type[Replicated], ids: str = "") -> None:
+    cluster.start(lambda: {"Counter": cls()}, ids)
+
+
+def test_leader_without_method_hands_over(cluster: Cluster) -> None:
+    deploy(cluster, Old)
+    deploy(cluster, Extended, "c")
+    client = cluster.client().options(object="Counter")
+    assert client.apply(Old.add) == 1
+    cluster.elect("a")
+    assert cluster.peers["c"].apply(cluster.objects["c"]["Counter"].double) == 2
+    cluster.elect("b")
+    assert client.query(Extended.half) == 1
+    assert cluster.raft("c").state == "leader"
+
+
+def test_new_leader_waits_for_reports_before_refusing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, calls of new methods would fail after each election of a rolling deploy."""
+    monkeypatch.setattr("zmqraft.replicated.node.clock.REPORT_INTERVAL", WAIT_TIMEOUT_S)
+    deploy(cluster, Old)
+    deploy(cluster, Extended, "c")
+    client = cluster.client().options(object="Counter")
+    client.apply(Old.add)
+    cluster.elect("b")
+    with cluster.stalled("c"):
+        cluster.elect("a")
+        for call in (lambda c: c.apply(Extended.double), lambda c: c.query(Extended.half)):
+            with pytest.raises(RequestTimeoutError):
+                call(client.options(timeout=0.2))
+    assert client.apply(Extended.double) > 1
+
+
+def test_leadership_does_not_bounce(cluster: Cluster) -> None:
+    """After a rename, no code has both commands. Leadership only moves to the newer code."""
+    deploy(cluster, Old)
+    deploy(cluster, RenamedCommand, "c")
+    cluster.elect("a")
+    client = cluster.client().options(object="Counter")
+    for total in (1, 2, 3):
+        assert client.apply(RenamedCommand.increment) == total
+        with pytest.raises(CommandError, match=r"not run: the code of the leader, c, has no command 'Counter\.add'"):
+            client.apply(Old.add)
+
+
+def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
+    deploy(single, Old)
+    client = single.client().options(object="Counter")
+    client.apply(Old.add)
+    deploy(single, Upgraded)
+    deploy(single, Old)
+    with pytest.raises(CommandError, match="older than the data of Counter"):
+        client.apply(Old.add)
+    assert (single.objects["a"]["Counter"].version, single.objects["a"]["Counter"].total) == (2, 100)
+
+
+@pytest.mark.parametrize(
+    ("name", "cls", "orphan"),
+    [("Counter", RenamedAttribute, "attribute Counter.total"), ("Other", Old, "object Counter")],
+)
+def test_rename_is_reported_at_startup(
+    single: Cluster, caplog: pytest.LogCaptureFixture, name: str, cls: type[Replicated], orphan: str
+) -> None:
+    deploy(single, Old)
+    single.client().options(object="Counter").apply(Old.add)
+    assert "lacks stored data" not in caplog.text
+    single.start(lambda: {name: cls()})
+    assert f"a: this code lacks stored data: {orphan}. The data is kept" in caplog.text
+    deploy(single, Old)
+    assert single.objects["a"]["Counter"].total == 1
+
+
+def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster) -> None:
+    directory = single.directory / "a"
+    peers = (PeerAddress("a", single.urls["a"]),)
+    settings = admitted(Settings(id="a", peers=peers, secret=SECRET.encode(), data=DataSettings(directory)))
+    with contextlib.closing(open_log(settings)) as log, contextlib.closing(open_persistence(settings)) as state:
+        state.update_vote(1, "a")
+        call = b"\xc1\x01\x94\xabCounter.add\x00\xc4\x01\x80\x80"
+        log.append(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, new_request_id(), call)]))
+        log.sync()
+
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+    before = files()
+    with pytest.raises(ConfigurationError, match=r"objects from an earlier build .* left unchanged"):
+        single.peer("a", {"Counter": Old()}).start()
+    assert files() == before
