@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 from collections.abc import Callable
@@ -321,3 +322,16 @@ def test_aborted_command_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixtu
     assert "aborted after 5 s (ObjectLimits.command_timeout)" in str(error)
     assert "the stack" in caplog.text
     assert (outcome.record, status["commands"]["Large.work"]["aborted"]) == (None, 1)
+
+
+def test_command_leaves_nothing_for_the_garbage_collector() -> None:
+    leader = Leader(account := Account())
+    gc.collect()
+    gc.disable()
+    try:
+        before = sum(type(each) is Transaction for each in gc.get_objects())
+        for _ in range(10):
+            leader.apply(account.fire, 1)
+        assert sum(type(each) is Transaction for each in gc.get_objects()) <= before + 1
+    finally:
+        gc.enable()

@@ -82,10 +82,10 @@ class Invoker:
 
         started_at = self._now()
         outcome = yield from self._invoke(name, codec, run, "upgrade_timeout" if is_bulk else "command_timeout")
-        transaction.is_open = False
         seconds = self._now() - started_at
         if seconds >= limits.slow_command and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
+        transaction.close()
         return outcome
 
     def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:

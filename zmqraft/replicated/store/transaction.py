@@ -92,6 +92,11 @@ class Transaction(WriteSet):
         finally:
             running.source, self.is_open = None, False
 
+    def close(self) -> None:
+        """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
+        # Drafts and collections refer back to it. Such cycles would make the garbage collector run all the time.
+        self.is_open, self.drafts, self._collections = False, {}, []
+
     def draft(self, path: str) -> Replicated:
         """Return the private instance of an object."""
         if (draft := self.drafts.get(path)) is None:
