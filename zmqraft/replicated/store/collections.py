@@ -8,7 +8,6 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import (
-    Callable,
     ItemsView,
     Iterable,
     Iterator,
@@ -25,6 +24,7 @@ from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED, Space
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
+_T = TypeVar("_T")
 
 _MISSING: Final[Any] = object()
 #: Stands for the record of a new item until the transaction ends and encodes it.
@@ -44,11 +44,12 @@ class Owner(Protocol):
 class Items:
     """The items of a collection by encoded key: a stored space, and the changes to it."""
 
-    __slots__ = ("deleted", "is_private", "owner", "path", "space", "touched")
+    __slots__ = ("_added", "_space", "deleted", "is_private", "owner", "path", "touched")
 
     def __init__(self, space: Space, owner: Owner | None = None, path: str = "", *, is_private: bool = True) -> None:
-        #: The current keys. It is replaced when, and only when, a key is added or deleted.
-        self.space = space
+        self._space = space
+        # The new keys that `space` has yet to insert. Most commands never need that, so it is deferred.
+        self._added: list[bytes] = []
         self.owner = owner
         self.path = path
         #: Whether values are private copies, which the caller may mutate and which must therefore be kept.
@@ -58,11 +59,27 @@ class Items:
         #: The stored keys that were deleted.
         self.deleted: list[bytes] = []
 
+    @property
+    def space(self) -> Space:
+        """The current keys. It is replaced when, and only when, a key is added or deleted."""
+        if self._added:
+            space = self._space
+            for key in self._added:
+                space = space.write(key, _UNWRITTEN)
+            self._space, self._added = space, []
+        return self._space
+
+    def __len__(self) -> int:
+        return self._space.length + len(self._added)
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self.touched or self._space.get(key) is not None
+
     def get(self, key: bytes, data: bytes | None = None) -> Any:
         """Return a value, or `_MISSING`. ``data`` is the record, if the caller has it."""
         if (item := self.touched.get(key)) is not None:
             return item[0]
-        if self.owner is None or (data := data or self.space.get(key)) is None:
+        if self.owner is None or (data := data or self._space.get(key)) is None:
             return _MISSING
         value = self.owner.decode_item(self.path, key, data)
         if self.is_private:
@@ -72,7 +89,10 @@ class Items:
     def set(self, key: bytes, value: Any) -> None:
         """Assign a value."""
         if (data := self._record_to_change(key)) is None:
-            self.space = self.space.write(key, _UNWRITTEN)
+            if self.owner is None:  # Several threads may read such a collection, so reads must not change it.
+                self._space = self.space.write(key, _UNWRITTEN)
+            else:
+                self._added.append(key)
         self.touched[key] = (value, data or _UNWRITTEN)
 
     def delete(self, key: bytes) -> bool:
@@ -82,7 +102,7 @@ class Items:
         if data:
             self.deleted.append(key)
         self.touched.pop(key, None)
-        self.space = self.space.write(key, None)
+        self._space = self.space.write(key, None)
         return True
 
     def clear(self) -> None:
@@ -93,21 +113,21 @@ class Items:
     def _record_to_change(self, key: bytes) -> bytes | None:
         if self.owner is not None:
             self.owner.writable(self.path, "")
-        return self.space.get(key) if (item := self.touched.get(key)) is None else item[1]
+        return self._space.get(key) if (item := self.touched.get(key)) is None else item[1]
 
     def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys. Like a dict, raise RuntimeError if keys are added or deleted meanwhile."""
         space = self.space
         for key in space.keys(reverse=reverse):
             yield key
-            if self.space is not space:
+            if self._added or self._space is not space:
                 raise RuntimeError(f"{self.path or 'the collection'} changed size during iteration")
 
     def range(self, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[tuple[Any, Any]]:
         """Iterate over items in key order, skipping those that are deleted meanwhile."""
         space = self.space
         for key, data in space.items(start, stop, reverse=reverse):
-            if (value := self.get(key, data if self.space is space else None)) is not _MISSING:
+            if (value := self.get(key, data if self._space is space else None)) is not _MISSING:
                 yield decode_key(key), value
 
 
@@ -163,10 +183,10 @@ class Table(MutableMapping[_K, _V]):
         self.update(items)
 
     def __len__(self) -> int:
-        return self._items.space.length
+        return len(self._items)
 
     def __contains__(self, key: object) -> bool:
-        return (encoded := lookup_key(key)) is not None and self._items.space.get(encoded) is not None
+        return (encoded := lookup_key(key)) is not None and encoded in self._items
 
     def __getitem__(self, key: _K) -> _V:
         if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded)) is _MISSING:
@@ -201,6 +221,16 @@ class Table(MutableMapping[_K, _V]):
     def __ior__(self, other: Mapping[_K, _V]) -> Self:
         self.update(other)
         return self
+
+    @overload
+    def get(self, key: _K, default: None = None) -> _V | None: ...
+    @overload
+    def get(self, key: _K, default: _V | _T) -> _V | _T: ...
+    def get(self, key: _K, default: Any = None) -> Any:
+        """Return the value of a key, or ``default`` if it does not exist."""
+        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded)) is _MISSING:
+            return default
+        return value
 
     def keys(self) -> _Keys[_K]:
         """Return a view of the keys, in insertion order."""
@@ -277,7 +307,7 @@ class Queue(MutableSequence[_V]):
         self.extend(items)
 
     def __len__(self) -> int:
-        return self._items.space.length
+        return len(self._items)
 
     def _key(self, index: int) -> bytes:
         if not -len(self) <= (index := operator.index(index)) < len(self):
@@ -374,10 +404,10 @@ def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
     return collection._items
 
 
-def attach(cls: Callable[[], Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:
+def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:
     """Return a `Table` or `Queue` for stored items."""
-    collection: Table[Any, Any] | Queue[Any] = object.__new__(cast(Any, cls))
+    collection = object.__new__(cls)
     collection._items = items
-    if isinstance(collection, Queue):
+    if type(collection) is Queue:
         collection._first = next(map(decode_key, items.space.keys()), 0)
     return collection
