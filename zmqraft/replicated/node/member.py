@@ -210,13 +210,12 @@ class Member(ExclusiveStateMachine):
             self._leader.on_members()
 
     def _on_replica_change(self) -> None:
-        self._on_change()
-        if self.peer is None:
-            return
-        if self.peer.in_peer_thread():
+        if self.peer is not None and self.peer.in_peer_thread():
             self._update()
-        else:
+        elif self.peer is not None:
             self.peer.call_soon(self._update)
+        # Last, because it may wake the application's thread, which would take the GIL before the responses are sent.
+        self._on_change()
 
     def _update(self) -> None:
         """Start or stop the leader, and pass on the state."""
