@@ -6,7 +6,8 @@ import logging
 import traceback
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, Final
 
 import msgpack
 
@@ -27,7 +28,8 @@ _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 _LARGE_SCAN_COUNT: Final = 1000
 
 
-class Outcome(NamedTuple):
+@dataclass(slots=True)
+class Outcome:
     """The end of a call."""
 
     #: The result for the caller.
@@ -67,10 +69,27 @@ class Invoker:
         self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], *, is_bulk: bool = False
     ) -> Steps[Outcome]:
         """Run a transaction. ``is_bulk`` selects the limits for upgrades. After an error, discard the transaction."""
-        codec, limits = transaction.definition.codec, self._limits
-        size_max = limits.upgrade_size if is_bulk else SIZE_MAX
+        limit = "upgrade_timeout" if is_bulk else "command_timeout"
+        job = Job(partial(self._run_transaction, name, transaction, function, is_bulk), getattr(self._limits, limit))
+        started_at = self._now()
+        ending = yield job
+        seconds = self._now() - started_at
+        if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
+            self._explain(name, transaction, seconds)
+        transaction.close()
+        return self._account(name, ending, seconds, limit)
 
-        def run() -> Outcome:
+    def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
+        """Run a query."""
+        started_at = self._now()
+        ending = yield Job(partial(self._run_query, name, target, view, arguments), self._limits.command_timeout)
+        return self._account(name, ending, self._now() - started_at, "command_timeout")
+
+    def _run_transaction(
+        self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], is_bulk: bool
+    ) -> Outcome:
+        codec, size_max = transaction.definition.codec, self._limits.upgrade_size if is_bulk else SIZE_MAX
+        try:
             result = _encode_result(codec, name, transaction.run(function))
             if not transaction.writes:
                 return Outcome(result)
@@ -78,51 +97,34 @@ class Invoker:
             if (size := len(record) + len(result)) > size_max:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
-            return Outcome(result, None, record)
+        except BaseException as error:
+            return self._failure(name, codec, error)
+        return Outcome(result, None, record)
 
-        started_at = self._now()
-        outcome = yield from self._invoke(name, codec, run, "upgrade_timeout" if is_bulk else "command_timeout")
-        seconds = self._now() - started_at
-        if seconds >= limits.slow_command and not is_bulk and name not in self._causes:
-            self._explain(name, transaction, seconds)
-        transaction.close()
-        return outcome
+    def _run_query(self, name: str, target: Target, view: View, arguments: bytes) -> Outcome:
+        definition, path, function = target
+        codec, running.source = definition.codec, view
+        try:
+            return Outcome(_encode_result(codec, name, function(view.instance(path), **codec.decode(arguments))))
+        except BaseException as error:
+            return self._failure(name, codec, error)
+        finally:
+            running.source = None
 
-    def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
-        """Run a query."""
-        codec = target.definition.codec
-
-        def run() -> Outcome:
-            running.source = view
-            try:
-                value = target.function(view.instance(target.path), **codec.decode(arguments))
-                return Outcome(_encode_result(codec, name, value))
-            finally:
-                running.source = None
-
-        return self._invoke(name, codec, run, "command_timeout")
-
-    def _invoke(self, name: str, codec: Codec, run: Callable[[], Outcome], limit: str) -> Steps[Outcome]:
-        def guarded() -> Outcome:
-            try:
-                return run()
-            except BaseException as error:
-                return self._failure(name, codec, error)
-
-        timeout, started_at = getattr(self._limits, limit), self._now()
-        outcome: Outcome | Aborted = yield Job(guarded, timeout)
-        seconds = self._now() - started_at
+    def _account(self, name: str, ending: Outcome | Aborted, seconds: float, limit: str) -> Outcome:
+        """Count a job that has ended, and return its outcome. ``limit`` is the name of its time limit."""
         counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
         counters.calls += 1
         counters.seconds += seconds
-        if isinstance(outcome, Aborted):
+        if isinstance(ending, Aborted):
             counters.aborted += 1
+            timeout = getattr(self._limits, limit)
             message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit}), and nothing was changed"
-            logger.error("%s: %s. It was at:\n%s", self._id, message, outcome.stack)
+            logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
             return Outcome(refusal(CommandError(message)), message)
         counters.slow += seconds >= self._limits.slow_command
-        counters.failed += outcome.error is not None
-        return outcome
+        counters.failed += ending.error is not None
+        return ending
 
     def _failure(self, name: str, codec: Codec, error: BaseException) -> Outcome:
         frames = [

@@ -198,14 +198,14 @@ def _checked_manifest(manifest: bytes) -> bytes:
 def _decode_calls(calls: tuple[Any, ...], body: bytes, size_max: int) -> list[Invocation]:
     decoded, end = [], 0
     for call in calls:
-        match call:
-            case (str(name), bytes() | None as key, int(size)) if 0 <= size <= size_max:
-                if key is not None and len(key) != KEY_SIZE:
-                    raise RemoteProtocolError(f"an idempotency key must have {KEY_SIZE} bytes, not {len(key)}")
-                decoded.append((name, key, body[end : end + size]))
-                end += size
-            case _:
-                raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
+        # A match statement would take three times as long.
+        name, key, size = call if type(call) is tuple and len(call) == 3 else (None, None, None)
+        if type(name) is not str or not isinstance(size, int) or not 0 <= size <= size_max:
+            raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
+        if key is not None and (type(key) is not bytes or len(key) != KEY_SIZE):
+            raise RemoteProtocolError(f"an idempotency key must have {KEY_SIZE} bytes, not {errors.shown(key)}")
+        decoded.append((name, key, body[end : end + size]))
+        end += size
     if end != len(body):
         raise RemoteProtocolError(f"the calls have {end} bytes of arguments, but the body has {len(body)}")
     return decoded

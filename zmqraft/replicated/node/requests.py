@@ -59,8 +59,8 @@ class Sink(Protocol):
     def set_exception(self, exception: BaseException, /) -> None: ...
 
 
-class Kind(enum.Enum):
-    """How a call is sent."""
+class Kind(enum.IntEnum):
+    """How a call is sent. A plain enum would be slow as a dict key."""
 
     COMMAND = enum.auto()
     QUERY = enum.auto()

@@ -15,6 +15,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from itertools import dropwhile
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -24,7 +25,8 @@ _T = TypeVar("_T")
 _OUTER_MODULES = ("threading.", "zmqraft.replicated.node.", "zmqraft.replicated.store.")
 
 
-class Job(NamedTuple):
+@dataclass(slots=True)
+class Job:
     """A call of application code. The function must not raise."""
 
     function: Callable[[], Any]

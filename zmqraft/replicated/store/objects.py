@@ -342,13 +342,18 @@ class Method:
         self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
         self._names = {each.name for each in parameters}
         self._required = {each.name for each in parameters if each.default is each.empty}
+        # The numbers of positional arguments that make a complete call.
+        counts = range(len(self._positional) + 1)
+        self._valid_counts = {count for count in counts if self._required.issubset(self._positional[:count])}
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = self.name or name
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the given arguments by name, or raise the TypeError that a call would raise."""
-        arguments = dict(zip(self._positional, args, strict=False))
+        arguments = dict(zip(self._positional, args))  # noqa: B905
+        if not kwargs and len(args) in self._valid_counts:
+            return arguments
         if kwargs:
             # A fixed order makes equal calls encode equally, which idempotency keys rely on.
             arguments.update(kwargs)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
@@ -28,7 +29,8 @@ COLLECTIONS: Final[dict[bytes, Any]] = {TABLE: Table, QUEUE: Queue}
 _TIMER_BITS: Final = 24
 
 
-class Context(NamedTuple):
+@dataclass(slots=True)
+class Context:
     """The circumstances of a transaction."""
 
     revision: int = 0
