@@ -16,4 +16,4 @@ with Peer(host, PEERS, services, data_dir="services", secret="services") as peer
     peer.apply(services.put, f"{service}/{address}", address, lease=lease.id)
     # A real service would serve requests here, and look up others with services.items("search/").
     for change in services.watch(peer):
-        print("down:" if change.value is None else "up:", change.key, flush=True)
+        print("down:" if change.is_deleted else "up:", change.key, flush=True)
