@@ -169,9 +169,9 @@ def test_zmq_raft_example(pages: Pages) -> None:
 
 
 def test_kv_commands(pages: Pages) -> None:
-    """Run the commands of docs/objects.md."""
+    """Run the commands of docs/coordination.md."""
     (pages.directory / "cluster.yaml").write_text(blocks(pages.read("docs/operations.md"), "yaml")[0])
-    run, put, get, watch = commands(pages.read("docs/objects.md"))
+    run, put, get, watch = commands(pages.read("docs/coordination.md"))
     for peer_id in "abc":
         assert pages.start(run[:-1] + peer_id).readline().startswith("tcp://")
     revision = pages.run(put).strip()
