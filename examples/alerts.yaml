@@ -58,9 +58,73 @@ groups:
           summary: The disk of peer {{ $labels.peer }} is nearly full, or will be in four hours.
           remedy: Enable snapshots, delete old files, or use a larger disk. Below 64 MiB, the peer refuses updates.
 
-      - alert: ZmqraftObjectsUnusable
-        expr: increase(zmqraft_objects_failures_total[1h]) > 0 or zmqraft_objects_usable == 0
+      - alert: ZmqraftReplicaFailed
+        expr: increase(zmqraft_replica_failures_total[1h]) > 0 or zmqraft_replica_healthy == 0
         labels: {severity: critical}
         annotations:
-          summary: The replicated objects of peer {{ $labels.peer }} became unusable, and may have diverged.
-          remedy: Check the peer's logs. If they name a command, fix that command in the application.
+          summary: The replica of peer {{ $labels.peer }} did not match the log.
+          remedy: The peer repairs it with a copy from the leader. Check the peer's logs, its memory and its disk.
+
+      - alert: ZmqraftCommandFailing
+        # A series appears with the first call of its command, which increase() would miss.
+        expr: >-
+          increase(zmqraft_commands_total{outcome=~"bug|aborted"}[10m]) > 0
+          or (zmqraft_commands_total{outcome=~"bug|aborted"} > 0 unless zmqraft_commands_total offset 10m)
+        labels: {severity: warning}
+        annotations:
+          summary: Calls of {{ $labels.command }} have ended with the outcome "{{ $labels.outcome }}".
+          remedy: Run zmqraft doctor, and check the logs of peer {{ $labels.peer }}. Then fix the command, or roll back.
+
+      - alert: ZmqraftCommandSlow
+        expr: rate(zmqraft_slow_commands_total[5m]) / sum without (outcome) (rate(zmqraft_commands_total[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Most calls of {{ $labels.command }} are slow, and delay other calls.
+          remedy: Run zmqraft doctor, which names the attribute or the scan. Otherwise, look for I/O in the command.
+
+      - alert: ZmqraftTimersFailing
+        expr: max by (job) (zmqraft_timers_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} has {{ $value }} timers whose command is missing or raises an exception.
+          remedy: Run zmqraft doctor, and deploy a fix. The timers are retried until they succeed.
+
+      - alert: ZmqraftMigrationFailed
+        expr: zmqraft_migrations_failed > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A migration has failed on peer {{ $labels.peer }}, and changed nothing.
+          remedy: Run zmqraft doctor. Deploy a fix, or roll back to the previous code.
+
+      - alert: ZmqraftDeployIncomplete
+        expr: max by (job) (zmqraft_migrations_waiting + zmqraft_objects_outdated) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Some members of cluster {{ $labels.job }} have had an old version of an object for 30 minutes.
+          remedy: Run zmqraft doctor, and deploy the new code on the members that it names.
+
+      - alert: ZmqraftOrphanedData
+        expr: min by (job) (zmqraft_orphans) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} stores data that its code does not have, as after a rename.
+          remedy: Run zmqraft doctor. Restore the name, or move or delete the data.
+
+      - alert: ZmqraftAbandonedThreads
+        expr: zmqraft_abandoned_threads > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Aborted commands or queries are still running on peer {{ $labels.peer }}.
+          remedy: The peer's logs show where they block. Remove that call, and restart the peer.
+
+      - alert: ZmqraftIdempotencyQuota
+        expr: max by (job) (zmqraft_idempotency_bytes / zmqraft_idempotency_limit_bytes) > 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: Idempotency keys use {{ $value | humanizePercentage }} of their quota. At 100%, new keys are refused.
+          remedy: Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members.

@@ -165,11 +165,11 @@ async def _cluster(source: Source) -> AsyncIterator[str]:
 
 
 def _for_dashboard(status: dict[str, Any]) -> dict[str, Any]:
-    """Return a status without client addresses, and without error messages, which may quote application data."""
+    """Return a status without client addresses, file paths and error messages."""
     visible = {name: value for name, value in status.items() if name in _DASHBOARD_FIELDS}
     visible["connections"] = sum(status.get("connections", {}).values())
     if objects := status.get("objects"):
-        visible["objects"] = {"commands": sum(objects["commands"].values()), "failed": bool(objects["failure"])}
+        visible["objects"] = {"revision": objects["revision"], "failed": bool(objects["failure"])}
     return visible
 
 

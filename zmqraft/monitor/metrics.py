@@ -48,6 +48,26 @@ _FOLLOWER_GAUGES: Final = (
     ("follower_contact_age_seconds", "Time since the follower's last response.", "contactSeconds"),
     ("follower_round_trip_seconds", "Recent round-trip time, including the follower's sync.", "roundTripSeconds"),
 )
+#: The value is the status field, or its length.
+_OBJECT_GAUGES: Final = (
+    ("revision", "Revision of the last transaction applied.", "revision"),
+    ("objects_bytes", "Size of the stored objects.", "size"),
+    ("objects_outdated", "Number of objects whose data is newer than this code.", "outdated"),
+    ("orphans", "Number of stored objects, attributes, classes and fields that this code lacks.", "orphans"),
+    ("migrations_failed", "Number of objects whose migration has failed on this leader.", "failedMigrations"),
+    ("migrations_waiting", "Number of objects whose upgrade waits for other members.", "waitingMigrations"),
+    ("timers", "Number of pending timers.", "timers"),
+    ("timers_failing", "Number of timers whose last attempt failed.", "failingTimers"),
+    ("leases", "Number of leases.", "leases"),
+    ("sessions", "Number of client sessions.", "sessions"),
+    ("idempotency_bytes", "Size of the stored idempotency keys and their results.", "idempotencySize"),
+    ("idempotency_limit_bytes", "Quota for idempotency keys and their results.", "idempotencySizeMax"),
+    ("abandoned_threads", "Number of threads that still run an aborted command or query.", "abandonedThreads"),
+)
+_COMMAND_COUNTERS: Final = (
+    ("command_seconds", "Time spent in commands and queries as leader.", "seconds"),
+    ("slow_commands", "Number of slow commands and queries run as leader.", "slow"),
+)
 
 
 class PeerCollector(Collector):
@@ -124,17 +144,24 @@ class _Families:
             yield from self._from_objects(objects)
 
     def _from_objects(self, objects: Mapping[str, Any]) -> Iterator[Metric]:
-        yield self.gauge("objects_usable", "Whether the replicated objects are usable.", objects["failure"] is None)
-        text = "Number of times that the replicated objects became unusable."
-        yield self._family(CounterMetricFamily, "objects_failures", text, {(): objects["failures"]})
+        yield self.gauge(
+            "replica_healthy", "Whether the replica of the objects is healthy.", objects["failure"] is None
+        )
+        text = "Number of times that the replica has failed."
+        yield self._family(CounterMetricFamily, "replica_failures", text, {(): objects["failures"]})
+        for name, text, key in _OBJECT_GAUGES:
+            yield self.gauge(name, text, objects[key] if isinstance(objects[key], int | float) else len(objects[key]))
         samples: dict[tuple[str, str], int] = {}
         for command, counts in objects["commands"].items():
-            samples |= {
-                (command, "result"): counts["calls"] - counts["failed"],
-                (command, "exception"): counts["failed"],
-            }
-        text = "Number of applied commands, by name and outcome."
+            samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]
+            samples[command, "exception"] = counts["failed"] - counts["bugs"]
+            samples[command, "bug"] = counts["bugs"]
+            samples[command, "aborted"] = counts["aborted"]
+        text = "Number of commands and queries run as leader."
         yield self._family(CounterMetricFamily, "commands", text, samples, "command", "outcome")
+        for name, text, key in _COMMAND_COUNTERS:
+            totals = {(command,): counts[key] for command, counts in objects["commands"].items()}
+            yield self._family(CounterMetricFamily, name, text, totals, "command")
 
     def gauge(self, name: str, text: str, value: float) -> Metric:
         return self._family(GaugeMetricFamily, name, text, {(): value})

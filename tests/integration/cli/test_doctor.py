@@ -208,11 +208,6 @@ def test_findings_from_peer_status(tmp_path: Path) -> None:
         ("leaders", [["1", term, now, "no heartbeat from 2"] for term in range(4)], "many elections", ()),
     ]:
         assert found(follower, **{name: value}) == {(kind, about)}
-    others = tuple(peer.id for peer in healthy.peers if peer.id != follower)
-    assert found(follower, objects={"failure": "they differ"}) == {
-        ("objects unusable", (follower,)),
-        ("no objects", others),
-    }
     # A wiped member whose list has only former members must not be told to start them, or to bootstrap.
     lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
     (outdated,) = findings(follower, admission=lost)

@@ -21,9 +21,24 @@ tests:
       - {series: 'zmqraft_follower_match_index{instance="a:80", peer="a", follower="c"}', values: "49999x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
-      - {series: 'zmqraft_objects_usable{instance="a:80", peer="a"}', values: "1x30 0x500"}
-      # The objects of this peer were only briefly unusable.
-      - {series: 'zmqraft_objects_failures_total{instance="b:80", peer="b"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_replica_healthy{instance="a:80", peer="a"}', values: "1x30 0x500"}
+      # The replica of this peer was repaired at once.
+      - {series: 'zmqraft_replica_failures_total{instance="b:80", peer="b"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_commands_total{instance="a:80", peer="a", command="Box.pay", outcome="bug"}', values: "0x30 1+1x500"}
+      # The first and only call of this command is aborted.
+      - {series: 'zmqraft_commands_total{instance="a:80", peer="a", command="Box.spin", outcome="aborted"}', values: "_x480 1x50"}
+      # Exceptions that a command raises on purpose are normal.
+      - {series: 'zmqraft_commands_total{instance="a:80", peer="a", command="Box.hold", outcome="exception"}', values: "0+10x530"}
+      - {series: 'zmqraft_slow_commands_total{instance="a:80", peer="a", command="Box.hold"}', values: "0+1x530"}
+      - {series: 'zmqraft_slow_commands_total{instance="a:80", peer="a", command="Box.pay"}', values: "0x30 1+1x500"}
+      - {series: 'zmqraft_timers_failing{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_migrations_failed{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_migrations_waiting{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_orphans{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_abandoned_threads{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_objects_outdated{instance="a:80", peer="a"}', values: "0x530"}
+      - {series: 'zmqraft_idempotency_bytes{instance="a:80", peer="a"}', values: "10x30 90x500"}
+      - {series: 'zmqraft_idempotency_limit_bytes{instance="a:80", peer="a"}', values: "100x530"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 4m
@@ -31,7 +46,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing", peer="b"})
         eval_time: 10m
         exp_samples:
-          - {labels: '{alertname="ZmqraftObjectsUnusable"}', value: 1}
+          - {labels: '{alertname="ZmqraftReplicaFailed"}', value: 1}
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 85m
         exp_samples:
@@ -42,4 +57,12 @@ tests:
           - {labels: '{alertname="ZmqraftSlowSyncs"}', value: 1}
           - {labels: '{alertname="ZmqraftFollowerBehind"}', value: 1}
           - {labels: '{alertname="ZmqraftDiskFilling"}', value: 1}
-          - {labels: '{alertname="ZmqraftObjectsUnusable"}', value: 1}
+          - {labels: '{alertname="ZmqraftReplicaFailed"}', value: 1}
+          - {labels: '{alertname="ZmqraftCommandFailing"}', value: 2}
+          - {labels: '{alertname="ZmqraftCommandSlow"}', value: 1}
+          - {labels: '{alertname="ZmqraftTimersFailing"}', value: 1}
+          - {labels: '{alertname="ZmqraftMigrationFailed"}', value: 1}
+          - {labels: '{alertname="ZmqraftDeployIncomplete"}', value: 1}
+          - {labels: '{alertname="ZmqraftOrphanedData"}', value: 1}
+          - {labels: '{alertname="ZmqraftAbandonedThreads"}', value: 1}
+          - {labels: '{alertname="ZmqraftIdempotencyQuota"}', value: 1}

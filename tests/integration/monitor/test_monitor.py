@@ -107,6 +107,9 @@ def test_every_metric_is_documented(tmp_path: Path) -> None:
     assert names == documented
 
 
+RELEASED = threading.Event()
+
+
 class Purse(Replicated):
     def __init__(self) -> None:
         self.money = 1
@@ -116,6 +119,14 @@ class Purse(Replicated):
         if not self.money:
             raise ValueError("the purse is empty")
         self.money -= 1
+
+    @command
+    def count(self) -> int:
+        return self.monye  # type: ignore[attr-defined, no-any-return]
+
+    @command
+    def block(self) -> None:
+        RELEASED.wait(WAIT_TIMEOUT_S)
 
 
 def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
@@ -128,9 +139,45 @@ def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
         for _ in range(2):
             with pytest.raises(ValueError, match="empty"):
                 peer.apply(purse.pay)
-        for outcome, count in (("result", 1), ("exception", 2)):
-            labels = {"peer": "a", "command": "Purse.pay", "outcome": outcome}
-            assert registry.get_sample_value("zmqraft_commands_total", labels) == count
+        with pytest.raises(AttributeError):
+            peer.apply(purse.count)
+        (family,) = (family for family in registry.collect() if family.name == "zmqraft_commands")
+    assert {(each.labels["command"], each.labels["outcome"]): each.value for each in family.samples if each.value} == {
+        ("Purse.pay", "result"): 1,
+        ("Purse.pay", "exception"): 2,
+        ("Purse.count", "bug"): 1,
+    }
+
+
+def test_abandoned_threads_fail_liveness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(source_module, "_ABANDONED_THREADS_MAX", 2)
+    purse, limits = Purse(), zmqraft.ObjectLimits(command_timeout=0.2)
+    peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data_dir=tmp_path, secret="", limits=limits)
+    RELEASED.clear()
+    with peer, served(lambda: peer) as url:
+        for status in (200, 503):
+            with pytest.raises(zmqraft.CommandError, match="aborted"):
+                peer.apply(purse.block)
+            assert get(f"{url}/livez")[0] == status
+        text = get(f"{url}/metrics")[1]
+        assert values(text)["zmqraft_abandoned_threads"] == 2
+        assert 'zmqraft_commands_total{command="Purse.block",outcome="aborted",peer="a"} 2' in text
+        RELEASED.set()
+        wait_for(lambda: get(f"{url}/livez")[0] == 200, "liveness")
+
+
+def test_observer_is_ready_while_it_has_a_leader(tmp_path: Path) -> None:
+    peers = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
+    observer = zmqraft.Observer(peers, Purse(), secret="", wait=False)
+    with served(lambda: observer) as url:
+        assert get(f"{url}/readyz") == (503, "the peer is starting\n")
+        with observer:
+            assert get(f"{url}/readyz") == (503, "the objects have not caught up yet\n")
+            with zmqraft.Peer("a", peers, Purse(), data_dir=tmp_path, secret=""):
+                wait_for(lambda: get(f"{url}/readyz")[0] == 200, "readiness")
+            wait_for(lambda: "no leader" in get(f"{url}/readyz")[1], "the loss of the leader")
+            assert get(f"{url}/livez")[0] == 200
+        assert get(f"{url}/livez") == (503, "the peer is closed\n")
 
 
 def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:

@@ -28,6 +28,11 @@ _SYNC_SECONDS_MAX: Final = 0.1
 _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
+_IDEMPOTENCY_USAGE_MAX: Final = 0.8
+#: Seconds for which a slow, aborted or buggy call is reported.
+_INCIDENT_WINDOW_S: Final = 600.0
+#: A method that is slow for an unknown cause is reported from this many slow calls, if they are most of its calls.
+_SLOW_CALLS_MIN: Final = 10
 #: Maximum log size before compaction is recommended, in bytes.
 _LOG_SIZE_MAX: Final = 10**9
 #: Finding kinds for peers that reject this client but may be serving other clients.
@@ -116,6 +121,16 @@ class Cluster:
         """The reachable peers that run zmqraft, not zmq-raft."""
         return [peer for peer in self.reachable if peer.status]
 
+    @cached_property
+    def objects(self) -> dict[str, Mapping[str, Any]]:
+        """The status of the replicated objects on the reachable members, by ID."""
+        return {peer.id: peer.status["objects"] for peer in self.up if "objects" in peer.status}
+
+    @property
+    def leader_objects(self) -> Mapping[str, Any] | None:
+        """The status of the replicated objects on the leader, if any."""
+        return None if self.leader is None else self.objects.get(self.leader[0].id)
+
     @property
     def quorum(self) -> int:
         """The size of a majority."""
@@ -142,7 +157,11 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _duplicate_processes,
         _links,
         _lost_data,
-        _objects,
+        _replicas,
+        _migrations,
+        _commands,
+        _timers,
+        _idempotency_quota,
         _disks,
         _skipped,
         _zmq_raft_consumers,
@@ -151,6 +170,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _consumers,
         _log_size,
         _lag,
+        _orphans,
         _elections,
         _versions,
         _exposed,
@@ -556,26 +576,6 @@ def _lost_data(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
-def _objects(cluster: Cluster) -> Iterator[Finding]:
-    for peer in cluster.zmqraft_peers:
-        failure = peer.status.get("objects", {}).get("failure")
-        if failure is not None:
-            yield Finding(
-                "objects unusable",
-                (peer.id,),
-                f"The replicated objects of {peer.id} cannot be used: {failure}",
-                f"Deploy the same, fixed application version on all peers, and restart {peer.id}.",
-            )
-    lacking = [peer.id for peer in cluster.zmqraft_peers if "objects" not in peer.status]
-    if 0 < len(lacking) < len(cluster.zmqraft_peers):
-        yield Finding(
-            "no objects",
-            tuple(lacking),
-            f"Replicated objects are missing on {names(lacking)}, but present on the other peers.",
-            f"Stop {names(lacking)}, and start the same application there as on the other peers.",
-        )
-
-
 def _skipped(cluster: Cluster) -> Iterator[Finding]:
     skipped = {index for peer in cluster.zmqraft_peers for index in peer.status["skippedEntries"]}
     for index in sorted(skipped):
@@ -640,6 +640,135 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
                 f"Check the logs of {peer.id}, its disk, and its connection to the leader.",
                 transient=True,
                 state=log.last_applied,
+            )
+
+
+# --- Replicated objects ---
+
+
+def _replicas(cluster: Cluster) -> Iterator[Finding]:
+    failed = {peer_id: each["failure"] for peer_id, each in cluster.objects.items() if each["failure"] is not None}
+    is_total = len(failed) == len(cluster.members)
+    for peer_id, failure in failed.items():
+        yield Finding(
+            "failed replica",
+            (peer_id,),
+            f"The replica of {peer_id} has failed: {failure}.",
+            "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
+            "peers. If the failure returns, restore a backup."
+            if is_total
+            else f"{peer_id} repairs it with a copy from a healthy leader. Check its log, its memory and its disk.",
+            blocks_writes=is_total,
+        )
+    for peer_id, objects in cluster.objects.items():
+        if count := objects["abandonedThreads"]:
+            yield Finding(
+                "abandoned threads",
+                (peer_id,),
+                f"Aborted commands or queries are still running on {peer_id}, in {count} thread{'s' * (count > 1)}.",
+                f"The log of {peer_id} shows where they block. Remove that call, and restart {peer_id}.",
+                transient=True,
+            )
+
+
+def _migrations(cluster: Cluster) -> Iterator[Finding]:
+    waiting: dict[str, list[str]] = {}
+    outdated: dict[str, list[str]] = defaultdict(list)
+    for peer_id, objects in cluster.objects.items():
+        for name, error in objects["failedMigrations"].items():
+            yield Finding(
+                "failed migration",
+                (peer_id,),
+                f"The migration of {name} has failed on {peer_id}: {error}.",
+                f"The log of {peer_id} has the details. Deploy a fix, or roll back to the previous code.",
+            )
+        waiting |= objects["waitingMigrations"]
+        for name in objects["outdated"]:
+            outdated[name].append(peer_id)
+    for name, ids in waiting.items():
+        yield Finding(
+            "waiting migration",
+            tuple(ids),
+            f"The upgrade of {name} waits for the new code on {names(ids)}.",
+            f"Finish the deploy on {names(ids)}. If a member is gone for good, remove it: zmqraft member remove",
+            transient=True,
+        )
+    for name, ids in outdated.items():
+        yield Finding(
+            "outdated code",
+            tuple(ids),
+            f"The code on {names(ids)} is older than the data of {name}, so it cannot run its commands.",
+            f"An upgrade cannot be rolled back. Deploy the new code on {names(ids)}.",
+        )
+
+
+def _commands(cluster: Cluster) -> Iterator[Finding]:
+    # Each member counts the calls that it ran as leader, so a former leader has incidents too.
+    latest: dict[tuple[str, str], tuple[float, Finding]] = {}
+    for peer_id, objects in cluster.objects.items():
+        for incident in objects["incidents"]:
+            key, age = (incident["command"], incident["kind"]), incident["ageSeconds"]
+            if age < latest.get(key, (_INCIDENT_WINDOW_S,))[0] and (finding := _incident(peer_id, objects, incident)):
+                latest[key] = (age, finding)
+    yield from (latest[key][1] for key in sorted(latest))
+
+
+def _incident(peer_id: str, objects: Mapping[str, Any], incident: Mapping[str, Any]) -> Finding | None:
+    name, kind, detail = incident["command"], incident["kind"], incident["detail"]
+    count, calls = objects["commands"][name][kind], objects["commands"][name]["calls"]
+    often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
+    if kind == "bugs":
+        remedy = (
+            f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
+        )
+        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}: {detail}.", remedy)
+    if kind == "aborted":
+        remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
+        return Finding("aborted command", (peer_id,), f"{name} exceeded its time limit of {detail} {often}.", remedy)
+    # A busy host makes any call slow now and then.
+    if (cause := objects["slowCommands"].get(name)) is None and (count < _SLOW_CALLS_MIN or 2 * count <= calls):
+        return None
+    remedy = "Move I/O and long computations out of it." if cause is None else f"{cause[0].upper()}{cause[1:]}."
+    return Finding("slow command", (peer_id,), f"{name} was slow {often} ({detail}), and delays other calls.", remedy)
+
+
+def _timers(cluster: Cluster) -> Iterator[Finding]:
+    if (objects := cluster.leader_objects) is None:
+        return
+    for name, timer in {timer["command"]: timer for timer in reversed(objects["timerErrors"])}.items():
+        yield Finding(
+            "failing timer",
+            (),
+            f"A timer for {name} has failed in attempt {timer['attempts']:,}: {timer['error']}. Failing timers in "
+            f"total: {objects['failingTimers']:,}.",
+            f"Deploy code in which {name} exists, accepts the stored arguments, and returns. Timers are retried "
+            "until they succeed.",
+        )
+
+
+def _idempotency_quota(cluster: Cluster) -> Iterator[Finding]:
+    if (objects := cluster.leader_objects) is None:
+        return
+    if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _IDEMPOTENCY_USAGE_MAX:
+        yield Finding(
+            "idempotency quota",
+            (),
+            f"Idempotency keys use {usage:.0%} of their quota. At 100%, calls with a new key are refused.",
+            "Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members, or return smaller results.",
+        )
+
+
+def _orphans(cluster: Cluster) -> Iterator[Finding]:
+    # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
+    if cluster.objects and cluster.objects.keys() == cluster.members.keys():
+        for orphan in sorted(set.intersection(*({*objects["orphans"]} for objects in cluster.objects.values()))):
+            yield Finding(
+                "orphaned data",
+                (),
+                f"No member's code has the stored {orphan}. Its data is kept, but unused.",
+                "If it was renamed, restore the name. To delete it, call peer.drop(name)."
+                if orphan.startswith("object ")
+                else "If it was renamed, restore the name. Or raise version, and move or delete it in upgrade().",
             )
 
 

@@ -132,8 +132,9 @@ class Executor:
         self.committed_cost = 0
         #: Whether the executor may be waiting for a commit.
         self.is_paused = False
-        #: By object, why its migration has failed.
+        #: By object, why its migration has failed, with and without application data.
         self.failures: dict[str, str] = {}
+        self.failure_summaries: dict[str, str] = {}
         self._services = services
         self._term = term
         self._clock = clock
@@ -365,13 +366,14 @@ class Executor:
             if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
                 outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
                 if outcome.error is not None:
-                    self._retry_timer(timer_id, timer, outcome.error, is_postponed=outcome.result.startswith(POSTPONED))
+                    self._retry_timer(timer_id, timer, outcome)
             if count >= _CHUNK or self._size >= capacity or now() >= deadline:
                 return
 
-    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, error: str, *, is_postponed: bool) -> None:
+    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, outcome: Outcome) -> None:
+        error, is_postponed = outcome.error or "", outcome.result.startswith(POSTPONED)
         writes = WriteSet(self._spaces)
-        timers.retry_timer(writes, timer_id, self._time_us, error)
+        timers.retry_timer(writes, timer_id, self._time_us, error, outcome.summary)
         self._keep(writes)
         if not is_postponed and timer.name not in self._reported_timers:
             self._reported_timers.add(timer.name)
@@ -391,6 +393,7 @@ class Executor:
             self._reviewed_members = members
             for name in [name for name in definitions if name not in self._migrations]:
                 self.failures.pop(name, None)
+                self.failure_summaries.pop(name, None)
                 self._advance(name, migration.migrate(definitions[name], lambda: self._spaces, members))
         for name, (steps, step) in sorted(self._migrations.items()):
             context = self._context(_CLUSTER, is_upgrade=step.is_upgrade)
@@ -400,6 +403,7 @@ class Executor:
                 self._commit(transaction, outcome.record)
             else:
                 self.failures[name] = f"{step.name} failed, and changed nothing: {outcome.error}"
+                self.failure_summaries[name] = f"{step.name} failed, and changed nothing: {outcome.summary}"
                 logger.error("%s: %s", services.peer_id, self.failures[name])
             self._advance(name, steps if outcome.error is None else iter(()))
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import dis
 import logging
 import traceback
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
+from types import TracebackType
 from typing import Any, Final
 
 import msgpack
 
-from zmqraft.errors import CommandError, shown
+from zmqraft.errors import CommandError, DecodeError, shown
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
@@ -26,6 +28,9 @@ logger = logging.getLogger(__name__)
 #: A slow command is blamed on a plain attribute from this many bytes, or on a scan from this many items.
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 _LARGE_SCAN_COUNT: Final = 1000
+#: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
+_BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
+_RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
 
 
 @dataclass(slots=True)
@@ -38,14 +43,24 @@ class Outcome:
     error: str | None = None
     #: The transaction as the log records it, unless it has no writes.
     record: bytes | None = None
+    #: For an exception, its class and place. The status shows this, because a message may quote application data.
+    exception: str | None = None
+    is_bug: bool = False
+
+    @property
+    def summary(self) -> str:
+        """Why the call has failed, without application data."""
+        return self.exception or self.error or ""
 
 
 @dataclass(slots=True)
 class _Counters:
     calls: int = 0
+    #: The calls that raised an exception, and those of them that point to a bug.
     failed: int = 0
-    slow: int = 0
+    bugs: int = 0
     aborted: int = 0
+    slow: int = 0
     seconds: float = 0.0
 
 
@@ -59,11 +74,17 @@ class Invoker:
         self._counters: dict[str, _Counters] = {}
         # By command: the warning about what makes it slow.
         self._causes: dict[str, str] = {}
+        # By method and counter: when that counter was last incremented, and why.
+        self._incidents: dict[tuple[str, str], tuple[float, str]] = {}
 
     def status(self) -> dict[str, Any]:
-        """Return the counters by method, and the causes of slow commands."""
+        """Return the counters by method, the causes of slow commands, and the latest incident of each kind."""
         counters = {name: asdict(each) for name, each in self._counters.copy().items()}
-        return {"commands": counters, "slowCommands": self._causes.copy()}
+        incidents = [
+            {"command": name, "kind": kind, "detail": detail, "ageSeconds": self._now() - at}
+            for (name, kind), (at, detail) in self._incidents.copy().items()
+        ]
+        return {"commands": counters, "slowCommands": self._causes.copy(), "incidents": incidents}
 
     def transact(
         self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], *, is_bulk: bool = False
@@ -113,18 +134,33 @@ class Invoker:
 
     def _account(self, name: str, ending: Outcome | Aborted, seconds: float, limit: str) -> Outcome:
         """Count a job that has ended, and return its outcome. ``limit`` is the name of its time limit."""
-        counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
-        counters.calls += 1
-        counters.seconds += seconds
         if isinstance(ending, Aborted):
-            counters.aborted += 1
             timeout = getattr(self._limits, limit)
             message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit}), and nothing was changed"
             logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
-            return Outcome(refusal(CommandError(message)), message)
-        counters.slow += seconds >= self._limits.slow_command
-        counters.failed += ending.error is not None
+            ending = Outcome(refusal(CommandError(message)), message)
+        # The steps of a migration may be slow, and their failures are reported separately.
+        if limit == "command_timeout":
+            self._count(name, ending, seconds)
         return ending
+
+    def _count(self, name: str, outcome: Outcome, seconds: float) -> None:
+        counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
+        counters.calls += 1
+        counters.seconds += seconds
+        if outcome.error is not None and outcome.exception is None:
+            counters.aborted += 1
+            self._incidents[name, "aborted"] = (self._now(), f"{self._limits.command_timeout:g} s")
+            return
+        counters.failed += outcome.error is not None
+        if outcome.is_bug:
+            if not counters.bugs:
+                logger.error("%s: %s seems to have a bug: %s", self._id, name, outcome.error)
+            counters.bugs += 1
+            self._incidents[name, "bugs"] = (self._now(), outcome.summary)
+        if seconds >= self._limits.slow_command:
+            counters.slow += 1
+            self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 
     def _failure(self, name: str, codec: Codec, error: BaseException) -> Outcome:
         frames = [
@@ -139,7 +175,9 @@ class Invoker:
             error.__notes__ = [*getattr(error, "__notes__", ())[:8], f"raised by {name} on {self._id}{place}"]
         except Exception:
             text = shown(error)
-        return Outcome(RAISED + codec.encode_error(error), text.encode(errors="replace").decode() + place)
+        text = text.encode(errors="replace").decode() + place
+        is_bug = isinstance(error, _BUGS) and not _is_deliberate(error.__traceback__)
+        return Outcome(RAISED + codec.encode_error(error), text, None, type(error).__name__ + place, is_bug)
 
     def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:
         (size, attribute), (count, collection) = transaction.largest_attribute(), transaction.largest_scan()
@@ -157,6 +195,17 @@ class Invoker:
             return
         self._causes[name] = cause
         logger.warning("%s: %s took %.0f ms, which delays all other commands: %s", self._id, name, seconds * 1e3, cause)
+
+
+def _is_deliberate(trace: TracebackType | None) -> bool:
+    """Return whether an exception comes from a ``raise`` statement of the application or of a recipe."""
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    if trace is None:
+        return False
+    module = str(trace.tb_frame.f_globals.get("__name__"))
+    is_library = module.startswith("zmqraft.") and not module.startswith("zmqraft.replicated.recipes.")
+    return not is_library and trace.tb_frame.f_code.co_code.startswith(_RAISE, trace.tb_lasti)
 
 
 def _encode_result(codec: Codec, name: str, value: object) -> bytes:

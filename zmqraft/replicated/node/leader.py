@@ -122,8 +122,8 @@ class Leader:
 
     @property
     def failures(self) -> dict[str, str]:
-        """By object, why its migration has failed."""
-        return {} if self._executor is None else self._executor[0].failures.copy()
+        """By object, why its migration has failed, without application data."""
+        return {} if self._executor is None else self._executor[0].failure_summaries.copy()
 
     def close(self) -> list[Request]:
         """Stop, and return the requests without a response."""

@@ -15,7 +15,7 @@ from zmqraft.api import LogBase, SnapshotBase
 from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import manifests, sessions
+from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.executor import Request, Services
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
@@ -27,7 +27,7 @@ from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader
-from zmqraft.replicated.store.schema import read_schema
+from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
 
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
@@ -298,11 +298,14 @@ class Member(ExclusiveStateMachine):
         return min(deadline, self._held[0][0]) if self._held else deadline
 
     def status(self) -> dict[str, Any]:
-        store = self.replica.state.store
+        """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
+        store, definitions = self.replica.state.store, self._catalog.definitions
         failing = store.space(timers.FAILING)
         timer_ids = map(int.from_bytes, itertools.islice(failing.keys(), _FAILING_TIMERS_SHOWN))
         records = filter(None, (timers.read_timer(store.space(timers.TIMERS), each) for each in timer_ids))
-        schemas = {name: read_schema(store.spaces, name) for name in self._catalog.definitions}
+        schemas = {name: read_schema(store.spaces, name) for name in definitions}
+        ages = {name: age_of(definitions[name].versions, schema) for name, schema in schemas.items()}
+        members = self._peer.engine.raft.configuration.urls
         return {
             "objects": {
                 "failure": self.replica.failure,
@@ -312,15 +315,22 @@ class Member(ExclusiveStateMachine):
                 "versions": {
                     path: {"code": version, "data": None if schema is None else schema.versions.get(path)}
                     for name, schema in schemas.items()
-                    for path, version in self._catalog.definitions[name].versions.items()
+                    for path, version in definitions[name].versions.items()
                 },
                 "failedMigrations": {} if self._leader is None else self._leader.failures,
+                "waitingMigrations": {
+                    name: lagging
+                    for name, age in ages.items()
+                    if age is Age.NEWER
+                    and (lagging := migration.lagging_members(definitions[name], store.spaces, members))
+                },
+                "outdated": [name for name, age in ages.items() if age is Age.OLDER],
                 "orphans": self.orphans,
                 **self._invoker.status(),
                 "abandonedThreads": self.abandoned_threads,
                 "timers": store.space(timers.TIMERS).length,
                 "failingTimers": failing.length,
-                "timerErrors": [{"command": t.name, "attempts": t.attempts, "error": t.error} for t in records],
+                "timerErrors": [{"command": t.name, "attempts": t.attempts, "error": t.summary} for t in records],
                 "leases": store.space(timers.LEASES).length,
                 "sessions": store.space(sessions.SESSIONS).length,
                 "idempotencySize": store.space(sessions.KEYS).size,

@@ -39,6 +39,7 @@ from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import Call, CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader
+from zmqraft.replicated.store.schema import SCHEMAS
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +47,8 @@ logger = logging.getLogger(__name__)
 _TAKEOVER_INTERVAL: Final = 0.5
 #: Seconds between checks of a local condition during startup or a repair.
 _CHECK_INTERVAL: Final = 0.01
+#: Seconds between checks for a changed schema.
+_ORPHANS_INTERVAL: Final = 1.0
 #: Seconds before a failed background request is retried.
 _RETRY_DELAY: Final = 0.5
 #: Seconds after which a starting node logs what it is waiting for.
@@ -331,6 +334,7 @@ class Node:
         while not (yield from self._announce(self.member)):
             yield from self._sleep(_CHECK_INTERVAL)
         yield from self._catch_up(self.member.replica)
+        yield from self._track_orphans(self.member)
 
     def _await_takeover(self) -> Routine[None]:
         logged = ""
@@ -379,8 +383,6 @@ class Node:
     def _report_orphans(self) -> None:
         is_member = self.source is not Source.OBSERVER
         found = migration.orphans(self.catalog, self.replica.state.store, expects_all_objects=is_member)
-        if self.member is not None:
-            self.member.orphans = found
         if found:
             logger.warning(
                 "%s: this code lacks stored data: %s. The data is kept. If it was renamed, restore the name, or raise "
@@ -389,6 +391,15 @@ class Node:
                 self.id,
                 ", ".join(found),
             )
+
+    def _track_orphans(self, member: Member) -> Routine[None]:
+        """Keep the status current after an upgrade or a drop. The search may scan the store, so it is rare."""
+        checksum = None
+        while True:
+            store = member.replica.state.store
+            if checksum != (checksum := store.space(SCHEMAS).checksum):
+                member.orphans = migration.orphans(self.catalog, store, expects_all_objects=True)
+            yield from self._sleep(_ORPHANS_INTERVAL)
 
     def _announce(self, member: Member) -> Routine[bool]:
         """Report this member's clock and code to the leader. Return False if that should be retried at once."""

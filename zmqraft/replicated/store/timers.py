@@ -47,9 +47,10 @@ class TimerRecord(NamedTuple):
     #: The cluster time at which the call is due, or None while it waits for the end of ``lease``.
     due_us: int | None
     lease: int | None = None
-    #: The number of failed attempts, and the error of the last one.
+    #: The number of failed attempts, and the error of the last one, with and without application data.
     attempts: int = 0
     error: str = ""
+    summary: str = ""
 
 
 class LeaseRecord(NamedTuple):
@@ -114,11 +115,12 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
     return timer
 
 
-def retry_timer(writes: WriteSet, timer_id: int, now_us: int, error: str) -> None:
+def retry_timer(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
     """Record a failed attempt, and schedule the next one with exponential backoff."""
     if (timer := remove_timer(writes, timer_id)) is not None:
         due_us = now_us + min(_BACKOFF_MIN_US << min(timer.attempts, 16), _BACKOFF_MAX_US)
-        retry = timer._replace(due_us=due_us, attempts=timer.attempts + 1, error=error[:_ERROR_LENGTH_MAX])
+        error, summary = error[:_ERROR_LENGTH_MAX], summary[:_ERROR_LENGTH_MAX]
+        retry = timer._replace(due_us=due_us, attempts=timer.attempts + 1, error=error, summary=summary)
         add_timer(writes, timer_id, retry)
 
 

@@ -1,0 +1,233 @@
+"""``zmqraft doctor`` reports the problems of replicated objects, without application data."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import wait_for
+from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicated, command, query
+from zmqraft.cli.doctor.checks import Cluster, Finding, run_checks
+from zmqraft.cli.doctor.probe import probe_cluster
+from zmqraft.cli.options import ClusterAddress
+
+#: Findings that a busy test machine can cause.
+_BUSY = {"slow disk", "disk filling", "many elections"}
+#: Application data, which the status must not contain.
+PRIVATE = "ada@example.com"
+RELEASED = threading.Event()
+
+
+class Office(Replicated):
+    def __init__(self) -> None:
+        self.users: list[str] = []
+
+    @command
+    def refuse(self, user: str) -> None:
+        raise TypeError(user)
+
+    @command
+    def look_up(self, user: str) -> int:
+        return dict[str, int]()[user]
+
+    @command
+    def typo(self, user: str) -> None:
+        getattr(self, user)
+
+    @query
+    def count(self) -> int:
+        return len(users)  # type: ignore[name-defined]  # noqa: F821
+
+    @command
+    def add(self, count: int) -> None:
+        self.users += [PRIVATE] * count
+        time.sleep(0.02)
+
+    @command
+    def block(self) -> None:
+        RELEASED.wait(WAIT_TIMEOUT_S)
+
+    @command
+    def schedule(self, user: str) -> None:
+        self.call_later(0, self.look_up, user)
+
+
+class Renamed(Replicated):
+    def __init__(self) -> None:
+        self.people: list[str] = []
+
+
+class Upgraded(Office):
+    version = Office.version + 1
+
+    def upgrade(self, version: int) -> None:
+        pass
+
+
+class Broken(Upgraded):
+    def upgrade(self, version: int) -> None:
+        raise ValueError(PRIVATE)
+
+
+class Hosts(contextlib.ExitStack):
+    """Embedded peers, whose code can be replaced."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.urls = {"a": free_url()}
+        self._directory = directory
+        self._peers: dict[str, Peer] = {}
+
+    def deploy(self, peer_id: str, office: Replicated, name: str = "Office", **limits: Any) -> Peer:
+        if peer_id in self._peers:
+            self._peers[peer_id].close()
+        options: dict[str, Any] = {"data_dir": self._directory, "secret": "s", "limits": ObjectLimits(**limits)}
+        self._peers[peer_id] = Peer(peer_id, self.urls, {name: office}, wait=len(self.urls) == 1, **options)
+        return self.enter_context(self._peers[peer_id])
+
+    def probe(self) -> Cluster:
+        cluster = probe_cluster(ClusterAddress((*self.urls.values(),), b"s", WAIT_TIMEOUT_S))
+        assert PRIVATE not in json.dumps([*cluster.objects.values()])
+        return cluster
+
+    def expect(self, *kinds: str) -> list[Finding]:
+        """Wait until exactly these findings are reported, and return them."""
+        found: list[Finding] = []
+
+        def matches() -> bool:
+            found[:] = findings(self.probe())
+            print(found)
+            return [each.kind for each in found] == [*kinds]
+
+        wait_for(matches, f"the findings {kinds}")
+        return found
+
+
+def findings(cluster: Cluster) -> list[Finding]:
+    return [each for each in run_checks(cluster) if each.kind not in _BUSY]
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    with Hosts(tmp_path) as started:
+        yield started
+
+
+def test_deliberate_exceptions_are_normal(hosts: Hosts) -> None:
+    peer = hosts.deploy("a", office := Office())
+    for method in (office.refuse, office.look_up):
+        with pytest.raises((TypeError, KeyError)):
+            peer.apply(method, PRIVATE)
+    assert findings(hosts.probe()) == []
+    peer = hosts.deploy("a", store := KeyValue(), "KeyValue")
+    with pytest.raises(TypeError):
+        peer.apply(store.put, 1, 1)  # type: ignore[arg-type]
+    assert hosts.probe().objects["a"]["commands"]["KeyValue.put"]["bugs"] == 0
+
+
+def test_bug_is_reported_for_ten_minutes(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    peer = hosts.deploy("a", office := Office())
+    for _ in range(2):
+        with pytest.raises(AttributeError):
+            peer.apply(office.typo, PRIVATE)
+    with Client(hosts.urls, secret="s") as client, pytest.raises(NameError):
+        client.query(Office.count)
+    in_query, in_command = hosts.expect("failing command", "failing command")
+    assert f"NameError at {__file__}:" in in_query.message
+    assert "Office.typo hit a bug in 2 of 2 calls on a" in in_command.message
+    assert f"AttributeError at {__file__}:" in in_command.message
+    assert caplog.text.count("Office.typo seems to have a bug") == 1
+    cluster = hosts.probe()
+    for incident in cluster.objects["a"]["incidents"]:
+        incident["ageSeconds"] += 600
+    assert findings(cluster) == []
+
+
+def test_slow_command(hosts: Hosts) -> None:
+    peer = hosts.deploy("a", office := Office())
+    peer.apply(office.add, 1)
+    assert findings(hosts.probe()) == []
+    for _ in range(9):
+        peer.apply(office.add, 1)
+    assert "I/O" in hosts.expect("slow command")[0].remedy
+    for count in (5000, 1):
+        peer.apply(office.add, count)
+    assert "plain attribute Office.users. Make that a Table" in hosts.expect("slow command")[0].remedy
+
+
+def test_aborted_command_and_abandoned_thread(hosts: Hosts) -> None:
+    RELEASED.clear()
+    peer = hosts.deploy("a", office := Office(), command_timeout=0.1)
+    with pytest.raises(CommandError, match="aborted"):
+        peer.apply(office.block)
+    _, aborted = hosts.expect("abandoned threads", "aborted command")
+    assert "Office.block exceeded its time limit of 0.1 s in 1 of 1 calls" in aborted.message
+    RELEASED.set()
+    hosts.expect("aborted command")
+
+
+def test_failing_timer(hosts: Hosts) -> None:
+    hosts.deploy("a", office := Office(), slow_command=60).apply(office.schedule, PRIVATE)
+    (finding,) = hosts.expect("failing timer")
+    assert "A timer for Office.look_up" in finding.message
+    assert f"KeyError at {__file__}:" in finding.message
+
+
+def test_idempotency_quota(hosts: Hosts) -> None:
+    peer = hosts.deploy("a", office := Office(), idempotency_size=50)
+    peer.options(idempotency_key="order").apply(office.add, 1)
+    hosts.expect("idempotency quota")
+
+
+def test_failed_migration_and_rollback_after_upgrade(hosts: Hosts) -> None:
+    hosts.deploy("a", Office())
+    hosts.deploy("a", Broken())
+    (finding,) = hosts.expect("failed migration")
+    assert f"Office.upgrade failed, and changed nothing: ValueError at {__file__}:" in finding.message
+    hosts.deploy("a", Upgraded())
+    hosts.expect()
+    hosts.deploy("a", Office())
+    hosts.expect("outdated code")
+
+
+def test_dropped_object_is_no_longer_orphaned(hosts: Hosts) -> None:
+    hosts.deploy("a", Office())
+    peer = hosts.deploy("a", Office(), "Other")
+    assert "object Office" in hosts.expect("orphaned data")[0].message
+    peer.drop("Office")
+    hosts.expect()
+
+
+def test_rolling_deploys(hosts: Hosts) -> None:
+    hosts.urls |= {"b": free_url(), "c": free_url()}
+
+    def deploy(peer_ids: str, cls: type[Replicated]) -> None:
+        for peer in [hosts.deploy(peer_id, cls()) for peer_id in peer_ids]:
+            wait_for(lambda peer=peer: peer.ready, "readiness")  # type: ignore[misc]
+
+    deploy("abc", Office)
+    deploy("ab", Upgraded)
+    assert hosts.expect("waiting migration")[0].peers == ("c",)
+    deploy("ab", Renamed)
+    wait_for(lambda: "attribute Office.users" in hosts.probe().objects["a"]["orphans"], "the orphan")
+    hosts.expect()
+    deploy("c", Renamed)
+    assert "attribute Office.users" in hosts.expect("orphaned data")[0].message
+
+
+def test_failed_replica(hosts: Hosts) -> None:
+    peer = hosts.deploy("a", Office())
+    peer._node.replica.fail("the checksum differs")
+    (finding,) = hosts.expect("failed replica")
+    assert finding.blocks_writes
+    cluster = dataclasses.replace(hosts.probe(), members=hosts.urls | {"b": "", "c": ""})
+    assert [each.blocks_writes for each in findings(cluster) if each.kind == "failed replica"] == [False]
