@@ -1,10 +1,10 @@
 """Run several clients in one process until SIGTERM, and record each operation in a history.
 
-    python -m chaos.client KIND --url URL... --secret SECRET --history FILE --seed N
+    python -m chaos.client KIND --name NAME --url URL... --secret SECRET --history FILE --seed N
 
 KIND selects the log or the key-value store, and the blocking or the asyncio client. Each operation gets exactly one
-line in the history. If it times out, the client either retries it with the same request id or records its result as
-unknown.
+line in the history. If it times out, the client either retries it with the same request id or idempotency key, or
+records its result as unknown.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import itertools
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -21,7 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from chaos.history import Recorder
+from chaos.history import Recorder, value_of
 from support.both_clients import Proxy
 from zmqraft import Client as StoreClient
 from zmqraft import (
@@ -29,7 +28,6 @@ from zmqraft import (
     KeyValue,
     RequestExpiredError,
     RequestTimeoutError,
-    ResultForgottenError,
     new_request_id,
 )
 from zmqraft.asyncio import Client as AsyncStoreClient
@@ -66,7 +64,6 @@ class Client:
         self._only_reads = only_reads
         self.random = random
         self._recorder = recorder
-        self._numbers = itertools.count()
         #: The last known value and revision of each key.
         self._seen: dict[str, tuple[str | None, int]] = {}
 
@@ -82,9 +79,9 @@ class Client:
         kind = 0 if self._only_reads else self.random.random()
         if kind < 0.4:
             return self._operation("get", key)
-        if kind < 0.75:
-            return self._operation("put", key, self._value())
-        return self._operation("cas", key, self.seen(key)[0], self._value())
+        operation = self._operation("put", key) if kind < 0.75 else self._operation("cas", key, self.seen(key)[0])
+        operation.command += (value_of(operation.request_id),)
+        return operation
 
     def seen(self, key: str) -> tuple[str | None, int]:
         """Return the value and the revision of a key that a swap expects.
@@ -94,7 +91,7 @@ class Client:
         return self._seen.get(key, (None, 0))
 
     def data(self, operation: Operation) -> bytes:
-        """Return data of varying length. It is not a command of the store, so it changes nothing there."""
+        """Return data of varying length."""
         return f"{self.name} {operation.request_id.hex()} ".encode().ljust(self.random.choice((60, 120, 1000)), b".")
 
     def finish(self, operation: Operation, result: Any) -> None:
@@ -112,9 +109,6 @@ class Client:
             operation.finish(now, result, True if kind == "cas" else None)
             self._seen[key] = (values[-1] if values else None, result)
         self._recorder.write(operation)
-
-    def _value(self) -> str:
-        return f"{self.name}:{next(self._numbers)}"
 
     def _operation(self, *command: Any) -> Operation:
         request_id = b"" if command[:1] == ("get",) else new_request_id()
@@ -169,8 +163,6 @@ class Clients:
                 # The clock of a leader is wrong, or its disk is nearly full. An earlier attempt may have succeeded.
                 await asyncio.sleep(_BACKOFF_S)
                 break
-            except ResultForgottenError:
-                break
         return _UNKNOWN
 
     async def _run_log(self, client: Client, connection: Any) -> None:
@@ -205,7 +197,7 @@ class Clients:
             call = partial(connection.query, KeyValue.get_with_revision, key)
         else:
             revision = client.seen(key)[1] if kind == "cas" else None
-            calls = connection.options(request_id=operation.request_id)
+            calls = connection.options(idempotency_key=operation.request_id.hex())
             call = partial(calls.apply, KeyValue.put, key, values[-1], revision=revision)
         client.finish(operation, await self._try(client, call))
 
@@ -213,6 +205,7 @@ class Clients:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=KINDS)
+    parser.add_argument("--name", required=True)
     parser.add_argument("--url", nargs="+", required=True)
     parser.add_argument("--secret", required=True)
     parser.add_argument("--history", type=Path, required=True)
@@ -221,7 +214,7 @@ def main() -> None:
     recorder = Recorder(arguments.history)
     clients = []
     for number in range(_CLIENTS):
-        name = f"{arguments.kind} {number}"
+        name = f"{arguments.name} {number}"
         clients.append(Client(name, Random(f"{arguments.seed} {name}"), recorder, only_reads=number == 0))
     asyncio.run(Clients(arguments.kind, arguments.url, arguments.secret, clients).run())
     recorder.close()

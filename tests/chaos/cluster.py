@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from chaos.client import KINDS as CLIENT_KINDS
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
 from support.process import PYTHON, ZMQRAFT, Process
@@ -62,7 +61,7 @@ def is_stopped(pid: int) -> bool:
 
 
 class Cluster(ProcessCluster):
-    """Peers with a key-value store. ``environments`` loads libfaketime into some of them."""
+    """Peers with a plain log or a key-value store. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
         self,
@@ -73,7 +72,9 @@ class Cluster(ProcessCluster):
         environments: Mapping[str, Mapping[str, str]],
         *,
         index_file_capacity: int,
+        workload: str,
     ) -> None:
+        self.workload = workload
         self._network = network
         urls = {peer_id: network.url(peer_id) for peer_id in [*members, *spares]}
         super().__init__(directory, urls, indexFileCapacity=index_file_capacity)
@@ -107,7 +108,8 @@ class Cluster(ProcessCluster):
         with self._lock:
             if not self._closed and self.process(peer_id) is None:
                 env = self._environments.get(peer_id)
-                self.command = (*((*PYTHON, "-c", _MAIN_UNDER_FAKETIME) if env else ZMQRAFT), "kv", "run")
+                run = ("kv", "run") if self.workload == "store" else ("run",)
+                self.command = (*((*PYTHON, "-c", _MAIN_UNDER_FAKETIME) if env else ZMQRAFT), *run)
                 super().launch(peer_id, "--log-level=info", prefix=self._network.prefix(peer_id), env=env)
 
     def process(self, peer_id: str) -> Process | None:
@@ -181,8 +183,8 @@ class Cluster(ProcessCluster):
         """Wait for a peer to exit, check its log, and return its exit status."""
         peer = self.running.pop(peer_id)
         status = peer.finish()
-        if peer.has_logged("the objects cannot be used"):
-            raise ChaosError(f"the store of peer {peer_id} failed: {peer}")
+        if peer.has_logged("the objects stay at their last state"):
+            raise ChaosError(f"the replica of peer {peer_id} failed: {peer}")
         return status
 
     def seal(self) -> None:
@@ -271,32 +273,35 @@ class Cluster(ProcessCluster):
 
 
 class Clients:
-    """The client processes, by kind."""
+    """The client processes, by name: two blocking ones and two with asyncio."""
 
     def __init__(self, network: Network, cluster: Cluster, seed: int) -> None:
-        self._histories = {kind: cluster.directory / f"history-{kind.replace(' ', '-')}" for kind in CLIENT_KINDS}
+        kinds = (cluster.workload, f"asyncio {cluster.workload}")
+        names = {f"{kind} {letter}": kind for kind in kinds for letter in "AB"}
+        self._histories = [cluster.directory / f"history-{name.replace(' ', '-')}" for name in names]
         self.processes: dict[str, Process] = {}
-        for node, (kind, history) in zip(itertools.cycle(CLIENTS), self._histories.items(), strict=False):
+        for node, (name, kind), history in zip(itertools.cycle(CLIENTS), names.items(), self._histories, strict=False):
             urls = [network.url(peer_id, seen_from=node) for peer_id in cluster.ids]
-            command = [*network.prefix(node), *PYTHON, "-m", "chaos.client", kind, "--url", *urls, "--secret", SECRET]
-            self.processes[kind] = cluster.enter_context(Process(*command, "--history", history, "--seed", str(seed)))
+            command = [*network.prefix(node), *PYTHON, "-m", "chaos.client", kind, "--name", name, "--url", *urls]
+            options = ["--secret", SECRET, "--history", str(history), "--seed", str(seed)]
+            self.processes[name] = cluster.enter_context(Process(*command, *options))
 
     def check(self) -> None:
         """Raise ChaosError if a client has exited."""
-        for kind, process in self.processes.items():
+        for name, process in self.processes.items():
             if process.poll() is not None:
                 process.finish()
-                raise ChaosError(f"client {kind!r} exited unexpectedly: {process}")
+                raise ChaosError(f"client {name!r} exited unexpectedly: {process}")
 
     def stop(self) -> None:
         """Stop all clients, and check that they exit cleanly."""
         for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
             process.terminate()
-        for kind, process in self.processes.items():
+        for name, process in self.processes.items():
             if process.finish() != 0:
-                raise ChaosError(f"client {kind!r} failed to shut down: {process}")
+                raise ChaosError(f"client {name!r} failed to shut down: {process}")
 
     def history(self) -> list[Operation]:
         """Return all operations so far."""
-        return [each for path in self._histories.values() if path.exists() for each in read_history(path)]
+        return [each for path in self._histories if path.exists() for each in read_history(path)]

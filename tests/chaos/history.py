@@ -8,16 +8,17 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 import threading
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgpack
-
 from zmqraft.protocol import LogEntry
-from zmqraft.replicated.replica import MAGIC
+from zmqraft.replicated.store.entries import decode
 from zmqraft.testing.histories import HistoryError, Operation, check_key_values, check_log
+
+_VALUE = re.compile(rb"value ([0-9a-f]{24})")
 
 
 class Recorder:
@@ -51,32 +52,41 @@ def _operation(values: dict[str, Any]) -> Operation:
     return Operation(**values)
 
 
-def check_all(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None:
-    """Check that one log, and the key-value store that it produces, explains all operations. Raise HistoryError."""
-    operations = list(history)
-    updates = [_as_update(operation) for operation in operations if operation.request_id]
-    updates += [Operation("a peer", entry.request_id, (), -math.inf) for entry in entries if _is_internal(entry)]
-    ids = [entry.request_id if entry.is_state else None for entry in entries]
-    check_log(updates, ids)
+def value_of(request_id: bytes) -> str:
+    """Return the value that a write stores. The log holds effects instead of calls, so the value identifies it."""
+    return f"value {request_id.hex()}"
+
+
+def check_updates(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None:
+    """Check that a log explains all updates. Raise HistoryError."""
+    check_log(history, [entry.request_id if entry.is_state else None for entry in entries])
+
+
+def check_store(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None:
+    """Check that the transactions in a log explain all operations on the store. Raise HistoryError.
+
+    The index of an operation is its revision.
+    """
+    operations, ids = list(history), _writes_by_revision(entries)
+    # A swap that has failed must not be in the log, so it is left out, like a write that was never sent.
+    check_log([each for each in operations if each.request_id and each.result is not False], ids)
     logged = set(ids)
-    for operation in operations:
-        if operation.is_done and operation.request_id and operation.request_id not in logged:
-            raise HistoryError(f"{operation.request_id.hex()}, {operation.command}, is acknowledged but missing")
     # Operations that are not in the log never take effect. If a read observes one of them, the check fails.
-    check_key_values(
-        operation
-        for operation in operations
-        if operation.command and (operation.is_done or operation.request_id in logged)
-    )
+    check_key_values(each for each in operations if each.is_done or each.request_id in logged)
 
 
-def _is_internal(entry: LogEntry) -> bool:
-    """Return whether the entry is an internal command of a peer. Its name has no object prefix."""
-    return entry.data.startswith(MAGIC) and "." not in msgpack.unpackb(entry.data[len(MAGIC) :])[0]
-
-
-def _as_update(operation: Operation) -> Operation:
-    """Treat a swap that changed nothing as unfinished, because its result does not contain an index."""
-    if operation.index is not None:
-        return operation
-    return dataclasses.replace(operation, returned_at=math.inf)
+def _writes_by_revision(entries: Sequence[LogEntry]) -> list[bytes | None]:
+    """Return the request id of the write at each revision from 1 on, or None if it wrote no value."""
+    ids: list[bytes | None] = []
+    for entry in entries:
+        for revision, _, name, writes in decode(entry.data)[1] if entry.is_state else ():
+            if not revision:
+                continue
+            if revision <= len(ids):
+                raise HistoryError(f"entry {entry.index} has revision {revision}, after revision {len(ids)}")
+            values = [value for _, _, data in writes if isinstance(data, bytes) for value in _VALUE.findall(data)]
+            if len(values) != (name == "KeyValue.put"):
+                raise HistoryError(f"revision {revision}, {name}, has written {len(values)} values")
+            ids += [None] * (revision - 1 - len(ids))
+            ids.append(bytes.fromhex(values[0].decode()) if values else None)
+    return ids

@@ -26,13 +26,13 @@ from random import Random
 
 from chaos.cluster import ChaosError, ChaosTimeoutError, Clients, Cluster, wait_until
 from chaos.faults import DISK_MIB, Clock, FaultInjector, clock_environment, missing_for
-from chaos.history import check_all
+from chaos.history import check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
-from chaos.schedule import KINDS, Fault, draw_faults, draw_size
+from chaos.schedule import KINDS, Fault, draw_faults, draw_size, draw_workload
 from support.loop_file_system import mounted
 from support.namespaces import NamespaceNetwork
 from support.process_cluster import SECRET
-from zmqraft import new_request_id
+from zmqraft import Client, KeyValue, new_request_id
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import LogEntry
 from zmqraft.testing.histories import HistoryError, Operation
@@ -72,7 +72,8 @@ class Report:
     def __str__(self) -> str:
         faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
         return (
-            f"seed {self.seed}: {self.outcome}; {self.size} peers, {self.topology}, {self.seconds:g} s; "
+            f"seed {self.seed}: {self.outcome}; {self.size} peers, {draw_workload(self.seed)}, {self.topology}, "
+            f"{self.seconds:g} s; "
             f"{self.rate:.0f} updates/s before the first fault; {sum(self.faults.values())} faults: {faults}; "
             f"{self.acknowledged} updates acknowledged, {self.unknown} operations unknown, {self.store_operations} of "
             f"the store, {self.reads} reads; {self.entries} entries, {self.terms} terms; healed in {self.healed_s:.1f}"
@@ -131,6 +132,7 @@ class Run:
             spares,
             {victim: clock_environment(clock.file) for victim, clock in clocks.items()},
             index_file_capacity=Random(f"{seed} files").choice((64, 256) if disks else (64, 256, 1024)),
+            workload=draw_workload(seed),
         )
         stack.enter_context(self._cluster)
         stack.callback(self._cluster.seal)
@@ -221,12 +223,8 @@ class Run:
         began = time.monotonic()
         self._record("all faults are over")
         self._cluster.begin(*self._cluster.members)
-        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
-            operation = Operation("operator", new_request_id(), (), time.monotonic())
-            self._own_operations.append(operation)
-            index = client.request_update(operation.request_id, b"healed", timeout=began + _HEAL_S - time.monotonic())
-            operation.finish(time.monotonic(), index)
-            self._record(f"commit {index}")
+        index = self._write(began + _HEAL_S)
+        self._record(f"commit {index}")
         time.sleep(_TAIL_S)
         self._clients.stop()
         self._cluster.wait_admitted(began + _HEAL_S)
@@ -247,6 +245,21 @@ class Run:
             _check_matching(first, logs[first], peer_id, log)
         return {peer_id: log[:last] for peer_id, log in logs.items() if peer_id in self._cluster.members}
 
+    def _write(self, until: float) -> int:
+        """Make one more write. Return a log index that includes it."""
+        operation = Operation("operator", new_request_id(), (), time.monotonic())
+        self._own_operations.append(operation)
+        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
+            if self._cluster.workload == "log":
+                index = client.request_update(operation.request_id, b"healed", timeout=until - time.monotonic())
+                operation.finish(time.monotonic(), index)
+                return index
+            operation.command = ("put", "healed", value_of(operation.request_id))
+            with Client(self._cluster.endpoints, secret=SECRET, timeout=until - time.monotonic()) as store:
+                revision = store.apply(KeyValue.put, *operation.command[1:])
+            operation.finish(time.monotonic(), revision)
+            return client.read_index(timeout=until - time.monotonic())
+
     def _verify(self, logs: dict[str, list[LogEntry]]) -> None:
         began = time.monotonic()
         entries = logs[self._cluster.members[0]]
@@ -258,7 +271,7 @@ class Run:
         report.reads = sum(operation.command[:1] == ("get",) and operation.is_done for operation in history)
         report.entries = len(entries)
         report.terms = len({entry.term for entry in entries})
-        check_all(history, entries)
+        (check_store if self._cluster.workload == "store" else check_updates)(history, entries)
         counts = Counter(fault.kind for fault in self._faults)
         if counts != Counter(report.faults):
             raise ChaosError(f"not all faults were injected: {report.faults}, not {dict(counts)}")

@@ -69,6 +69,11 @@ def draw_size(seed: int) -> int:
     return 3 if seed % 2 else 5
 
 
+def draw_workload(seed: int) -> str:
+    """Return "log" or "store". A cluster with replicated objects refuses other updates, so a run has only one."""
+    return "store" if seed // 2 % 2 else "log"
+
+
 def draw_faults(seed: int, seconds: float, kinds: Collection[str]) -> list[Fault]:
     """Return the faults of a seed, sorted by their start. All are over after ``seconds``."""
     random = Random(f"{seed} faults")

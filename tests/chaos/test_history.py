@@ -7,9 +7,10 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from chaos.history import Recorder, check_all, read_history
+from chaos.history import Recorder, check_store, check_updates, read_history, value_of
 from zmqraft.protocol import EntryType, LogEntry
-from zmqraft.replicated.replica import MAGIC
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.records import Store
 from zmqraft.testing.histories import HistoryError, Operation
 
 
@@ -17,8 +18,15 @@ def request_id(number: int) -> bytes:
     return number.to_bytes(12, "big")
 
 
+def transaction(index: int, revision: int, name: str, data: bytes) -> LogEntry:
+    record = msgpack.packb((revision, "", name, [("KeyValue._items", b"key", data)]))
+    (payload,) = entries.encode(1, b"", Store({}), [record], 1000)
+    return LogEntry(index, 1, EntryType.STATE, bytes(12), payload)
+
+
 def log_of(*numbers: int) -> list[LogEntry]:
-    return [LogEntry(index, 1, EntryType.STATE, request_id(number), b"") for index, number in enumerate(numbers, 1)]
+    values = [value_of(request_id(number)).encode() for number in numbers]
+    return [transaction(index, index, "KeyValue.put", value) for index, value in enumerate(values, 1)]
 
 
 def put(number: int, value: str, called_at: float, returned_at: float | None = None, index: int = 0) -> Operation:
@@ -44,16 +52,21 @@ def test_round_trip(tmp_path: Path) -> None:
 
 
 def test_accepts_consistent_history() -> None:
-    check_all([put(1, "a", 1, 2, 1), put(2, "b", 3), get("a", 4, 5), get("b", 6, 7), put(3, "c", 8)], log_of(1, 2))
+    check_store([put(1, "a", 1, 2, 1), put(2, "b", 3), get("a", 4, 5), get("b", 6, 7), put(3, "c", 8)], log_of(1, 2))
 
 
-def test_internal_entries_occur_once() -> None:
-    own = LogEntry(2, 1, EntryType.STATE, request_id(7), MAGIC + msgpack.packb(["clock", 0, b"", {}]))
-    check_all([put(1, "a", 1, 2, 1)], [*log_of(1), own])
+def test_accepts_bookkeeping_and_revisions_without_writes() -> None:
+    written = transaction(3, 4, "KeyValue.put", value_of(request_id(1)).encode())
+    check_store(
+        [put(1, "a", 1, 2, 4)], [transaction(1, 1, "KeyValue.__init__", b""), transaction(2, 0, "", b""), written]
+    )
+
+
+def test_updates_occur_once() -> None:
+    update, entry = Operation("writer", request_id(1), (), 1, 2, 1), LogEntry(1, 1, EntryType.STATE, request_id(1), b"")
+    check_updates([update], [entry])
     with pytest.raises(HistoryError, match="twice"):
-        check_all([put(1, "a", 1, 2, 1)], [*log_of(1), own, own])
-    with pytest.raises(HistoryError, match="no client has sent it"):
-        check_all([put(1, "a", 1, 2, 1)], log_of(1, 7))
+        check_updates([update], [entry, entry])
 
 
 @pytest.mark.parametrize(
@@ -64,14 +77,13 @@ def test_internal_entries_occur_once() -> None:
         ([put(1, "a", 1, 2, 1)], log_of(), "is logged at None"),
         ([put(1, "a", 1)], log_of(1, 1), "twice"),
         ([put(1, "a", 1, 2, 2), put(2, "b", 3, 4, 1)], log_of(2, 1), "called later"),
-        (
-            [Operation("swapper", request_id(1), ("cas", "key", None, "a"), 1, 2, None, True)],
-            log_of(),
-            "is acknowledged but missing",
-        ),
+        ([Operation("swapper", request_id(1), ("cas", "key", None, "a"), 1, 2, 1, True)], [], "is logged at None"),
+        ([Operation("swapper", request_id(1), ("cas", "key", "b", "a"), 1, 2, None, False)], log_of(1), "no client"),
+        ([put(1, "a", 1), put(2, "b", 1)], log_of(1) + log_of(2), "after revision 1"),
+        ([], [transaction(1, 1, "KeyValue.put", b"other")], "has written 0 values"),
     ],
-    ids=["stale", "never written", "lost", "twice", "out of order", "lost swap"],
+    ids=["stale", "never written", "lost", "twice", "out of order", "lost swap", "failed swap", "reused", "junk"],
 )
 def test_rejects_inconsistent_history(history: list[Operation], log: list[LogEntry], message: str) -> None:
     with pytest.raises(HistoryError, match=message):
-        check_all(history, log)
+        check_store(history, log)

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 
-from zmqraft import Replicated, command, query
+from zmqraft import Replicated, Table, command, query
 from zmqraft.asyncio import Peer
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
@@ -16,7 +16,7 @@ PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 class Journal(Replicated):
     def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+        self.counts: Table[str, int] = Table()
 
     @command
     def note(self, key: str) -> int:
@@ -25,7 +25,7 @@ class Journal(Replicated):
 
     @query
     def all_counts(self) -> dict[str, int]:
-        return self.counts
+        return dict(self.counts)
 
 
 async def main(me: str) -> None:

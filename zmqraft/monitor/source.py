@@ -69,13 +69,13 @@ class Source:
     def _client_arguments(self, peer_id: str, url: str) -> dict[str, Any]:
         """Return the arguments of a client for a member, with this peer's credentials."""
         node, raft = self._parts()
-        arguments: dict[str, Any] = {"url": url, "context": PrivateContext.instance()}
+        arguments: dict[str, Any] = {"urls": url, "context": PrivateContext.instance()}
         if raft is not None:
             url = raft.settings.local_urls.get(peer_id, url)
-            arguments |= {"url": url, "secret": raft.secret, "keys": raft.settings.keys}
+            arguments |= {"urls": url, "secret": raft.secret, "keys": raft.settings.keys}
         elif node is not None:
             url, keys = node.config.local_urls.get(peer_id, url), cast(RealPlatform, node.platform).options.keys
-            arguments |= {"url": url, "secret": node.config.secret, "keys": keys}
+            arguments |= {"urls": url, "secret": node.config.secret, "keys": keys}
         return arguments
 
     def connect(self, peer_id: str, url: str) -> zmqraft.asyncio.ZmqRaftPeerClient:

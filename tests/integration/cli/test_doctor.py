@@ -17,7 +17,7 @@ import zmqraft
 from support import process_cluster
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
-from support.process import ZMQRAFT, running_peer
+from support.process import running_peer
 from support.process_cluster import ProcessCluster
 from zmqraft.cli.doctor.checks import Finding, run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
@@ -41,10 +41,8 @@ zmqraft.__version__ = "0.0.9"
 """
 
 
-class Stores(ProcessCluster):
-    """A cluster of key-value stores, in which a peer can get another configuration."""
-
-    command = (*ZMQRAFT, "kv", "run")
+class Reconfigurable(ProcessCluster):
+    """A cluster in which a peer can get another configuration."""
 
     def restart(self, peer_id: str, environment: Mapping[str, str] | None = None, **settings: Any) -> None:
         """Kill a peer, and start it with other settings."""
@@ -76,13 +74,13 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
 def test_successive_failures(tmp_path: Path) -> None:
     relaxed = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterBytes": 10_000}}
-    with Stores(tmp_path, 3, data=data, **relaxed) as cluster:
+    with Reconfigurable(tmp_path, 3, data=data, **relaxed) as cluster:
         config = cluster.config
         cluster.start()
         client = cluster.client()
 
         def put(value: str) -> str:
-            result = run_command("kv", "put", "-c", config, "key", value)
+            result = run_command("log", "append", "-c", config, value)
             assert result.returncode == 0, result
             return result.stdout.decode().strip()
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
-import math
 import os
 import queue
 import socket
@@ -25,8 +23,6 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from support.process import run_python
 from zmqraft import Client, KeyValue, Observer, Peer
-from zmqraft.asyncio import Client as AsyncClient
-from zmqraft.asyncio import ZmqRaftPeerClient as AsyncPeerClient
 from zmqraft.cli.doctor.checks import run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
@@ -319,21 +315,3 @@ print(connection.failure.name)
 """
     done = run_python(code, tmp_path)
     assert done.stdout == "NO_SOCKET\n", done.stderr
-
-
-def test_client_shares_one_connection_per_fallback_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a connection per call, 1,000 concurrent calls exhausted the sockets of the process."""
-    (port,), opened = free_ports(1), []
-    monkeypatch.setattr(
-        "zmqraft.asyncio.replicated.ZmqRaftPeerClient",
-        lambda *args: opened.append(AsyncPeerClient(*args)) or opened[-1],
-    )
-
-    async def scenario() -> None:
-        async with AsyncClient([f"127.0.0.1:{port}"], secret="x") as client:
-            client._source.url, client._source.until = f"tcp://127.0.0.1:{port}", math.inf
-            await asyncio.gather(*(client.options(timeout=WAIT_TIMEOUT_S).query(KeyValue.get, "k") for _ in range(20)))
-
-    with Peer("a", {"a": f"127.0.0.1:{port}"}, KeyValue(), data_dir=tmp_path, secret="x"):
-        asyncio.run(scenario())
-    assert [each.closed for each in opened] == [True]

@@ -206,9 +206,9 @@ def assert_copies(apps: KeyValueCluster, nodes: list[str], copies: int, transfer
 
 def put_large(apps: KeyValueCluster, node: str) -> None:
     """Write a value that cannot be compressed, and wait until all peers have it."""
-    index = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {WAIT_TIMEOUT_S})")
-    assert index, "the large value was not acknowledged"
-    apps.wait("abc", f"status()['lastApplied'] >= {index}")
+    revision = apps.evaluate(node, f"put('large', os.urandom({LARGE_BYTES}), {WAIT_TIMEOUT_S})")
+    assert revision, "the large value was not acknowledged"
+    apps.wait("abc", f"kv.revision >= {revision}")
 
 
 @pytest.mark.parametrize(("writer", "copies"), [("leader", 2), ("follower", 3), ("client", 3)])
