@@ -8,13 +8,14 @@ import json
 import re
 import signal
 import socket
+import sys
 import time
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Any
 
 import zmqraft
-from support import process_cluster
+from support import process_cluster, totals
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
 from support.process import running_peer
@@ -43,6 +44,8 @@ zmqraft.__version__ = "0.0.9"
 
 class Reconfigurable(ProcessCluster):
     """A cluster in which a peer can get another configuration."""
+
+    command = (sys.executable, totals.__file__)
 
     def restart(self, peer_id: str, environment: Mapping[str, str] | None = None, **settings: Any) -> None:
         """Kill a peer, and start it with other settings."""
@@ -84,14 +87,14 @@ def test_successive_failures(tmp_path: Path) -> None:
             assert result.returncode == 0, result
             return result.stdout.decode().strip()
 
-        put("value")
+        put("1")
         assert problems("-c", config) == {}
         leader = next(peer_id for peer_id in cluster.ids if cluster.status(peer_id)["state"] == "Leader")
         faulty, other = (peer_id for peer_id in cluster.ids if peer_id != leader)
 
         with ZmqRaftSubscriber([*cluster.urls.values()], secret=process_cluster.SECRET, consumer="billing"):
             wait_for(lambda: client.request_log_info().consumers, "the consumer")
-        put("x" * 20_000)
+        put(" " * 20_000 + "1")
         wait_for(lambda: client.request_log_info().compaction_waits_for, "the snapshot")
         assert problems("-c", config) == {"consumer behind": []}
         client.forget_consumer("billing")
@@ -102,7 +105,7 @@ def test_successive_failures(tmp_path: Path) -> None:
         assert problems("-c", config) == {"quorum at risk": [faulty], "not running": [faulty]}
 
         # The next peer has several problems at once.
-        index = put("another value")
+        index = put("2")
         cluster.restart(faulty)
         wait_for(lambda: cluster.status(faulty)["lastApplied"] >= int(index), "the last entry")
         cluster.kill(faulty)
@@ -119,7 +122,7 @@ def test_successive_failures(tmp_path: Path) -> None:
             "exposed files": [faulty],
         }
 
-        put("a third value")
+        put("3")
         wait_for(lambda: cluster.status(faulty)["recentSyncSeconds"], "a sync")
         assert faulty in problems("-c", config, except_for=())["slow disk"]
 
