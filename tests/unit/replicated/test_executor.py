@@ -311,7 +311,9 @@ def test_warns_once_about_cause_of_slow_command(function: Any, cause: str, caplo
 
 def test_counts_slow_command_without_blaming_the_state(caplog: pytest.LogCaptureFixture) -> None:
     status, _ = invoke(lambda large: large.table[1] / large.small, [0, 1])
-    assert status["commands"] == {"Large.work": {"calls": 2, "failed": 2, "slow": 1, "aborted": 0, "seconds": 1}}
+    assert status["commands"] == {
+        "Large.work": {"calls": 2, "failed": 2, "bugs": 0, "slow": 1, "aborted": 0, "seconds": 1}
+    }
     assert not caplog.records
 
 
