@@ -103,6 +103,17 @@ def test_leadership_does_not_bounce(cluster: Cluster) -> None:
             client.apply(Old.add)
 
 
+def test_upgrade_waits_for_all_members(cluster: Cluster) -> None:
+    """Meanwhile, a member with the old code runs the commands."""
+    deploy(cluster, Old)
+    deploy(cluster, Upgraded, "ab")
+    cluster.elect("a")
+    peer, counter = cluster.peers["a"], cluster.objects["a"]["Counter"]
+    assert (peer.apply(counter.add), counter.version) == (1, 1)
+    deploy(cluster, Upgraded, "c")
+    assert (peer.apply(counter.add), counter.version) == (101, 2)
+
+
 def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
     deploy(single, Old)
     client = single.client().options(object="Counter")

@@ -18,7 +18,7 @@ from zmqraft.monitor.source import Source
 
 
 @pytest.mark.parametrize("has_keys", [False, True])
-def test_nobody_listens_at_the_advertised_address(tmp_path: Path, has_keys: bool) -> None:
+def test_works_without_reaching_advertised_address(tmp_path: Path, has_keys: bool) -> None:
     public, bound = free_ports(2)
     url, stores = f"tcp://127.0.0.1:{public}", [KeyValue(), KeyValue()]
     options: dict[str, Any] = {"data_dir": tmp_path / "data", "secret": "", "wait": False, "timeout": WAIT_TIMEOUT_S}
@@ -40,7 +40,7 @@ def test_nobody_listens_at_the_advertised_address(tmp_path: Path, has_keys: bool
         assert asyncio.run(monitored_leader(Source(lambda: standby))) == "a"
 
 
-def test_the_global_context_and_random_generator_belong_to_the_application(tmp_path: Path) -> None:
+def test_leaves_global_context_and_random_generator_alone(tmp_path: Path) -> None:
     done = run_python(
         f"""
 import random, zmq
@@ -56,7 +56,7 @@ print(random.getstate() == state)
     assert done.stdout == "True\n", done.stderr
 
 
-def test_a_failure_to_open_a_socket_is_transient(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_after_failure_to_open_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failures = []
 
     def fail(*_: object) -> None:

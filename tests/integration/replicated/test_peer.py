@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import shutil
 import threading
 import time
@@ -234,19 +235,22 @@ def test_subscribers_get_transactions(single: Cluster) -> None:
         wait_for(lambda: any(counts), "the transaction")
 
 
-@pytest.mark.parametrize(
-    ("peer_id", "message"),
-    [("a", "a: waiting for a majority: "), ("d", "is joining: waiting for a leader; no response from a, b, c")],
-)
-def test_logs_what_start_waits_for(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture, peer_id: str, message: str
-) -> None:
-    if peer_id == "a":
-        cluster.start()
-        cluster.close()
-    peer, _ = cluster.start(ids=peer_id, wait=False, bind=free_url())
-    wait_for(lambda: message in caplog.text, "the reason")
-    assert not peer.ready
+def test_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    cluster.start()
+    cluster.close()
+    caplog.clear()
+    member, _ = cluster.start(ids="a", wait=False)
+    learner, _ = cluster.start(ids="d", wait=False, bind=free_url())
+    observer = cluster.observer(Shop(), wait=False)
+    for message in (
+        r"a: waiting for a majority: .*refuses connections",
+        r"d .* is joining: waiting for a leader; no response from b, c",
+        r"observer: waiting for a majority: the cluster has no leader; no response from b, c",
+    ):
+        wait_for(lambda message=message: re.search(message, caplog.text), message)
+    assert not (member.ready)
+    assert not (learner.ready)
+    assert not (observer.ready)
 
 
 # --- storage and repair -----------------------------------------------------------------------------------------------
@@ -379,13 +383,6 @@ def test_observer_follows_failover(cluster: Cluster) -> None:
     peer.apply(shop.add)
     observer.refresh()
     assert observed.total == 4
-
-
-def test_observer_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    observer = cluster.observer(Shop(), wait=False)
-    wait_for(lambda: "observer: waiting for a majority" in caplog.text, "the reason")
-    assert "refuses connections" in caplog.text
-    assert not observer.ready
 
 
 @pytest.mark.parametrize("count", [0, 20])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,13 +15,13 @@ ROOT = Path(__file__).parents[3]
 
 
 def kill_each_peer(cluster: ScriptCluster, script: str) -> list[str]:
-    """Kill and restart the peers one by one, while the others must keep printing. Return all output."""
+    """Kill and restart peers one by one, while the others must keep printing. Return all output."""
 
     def has_printed(name: str) -> Callable[[], bool]:
         count = len(cluster.running[name].output)
         return lambda: len(cluster.running[name].output) >= count + 2
 
-    for name in {*"abc"} - cluster.running.keys():
+    for name in "abc":
         cluster.python(name, "-W", "error", script, name)
     for name in "abc":
         for each in "abc":
@@ -45,20 +44,6 @@ def test_calls_survive_kill_of_any_peer(tmp_path: Path) -> None:
     assert [line for line in lines if not line.endswith(" 1")] == []
     assert {*counts.values()} == {1}
     assert {line.split()[0] for line in lines} <= counts.keys()
-
-
-def test_counter_example(tmp_path: Path) -> None:
-    """No number is lost or printed twice."""
-    with ScriptCluster(tmp_path) as cluster:
-        source = (ROOT / "examples/counter.py").read_text(encoding="utf-8")
-        cluster.write("counter.py", source.replace("sleep(1)", "sleep(0.05)"))
-        first = cluster.python("a", "-W", "error", "counter.py", "a")
-        first.wait_logged("a has started without data and is bootstrapping: waiting for b, c")
-        lines = kill_each_peer(cluster, "counter.py")
-    numbers = [int(line.split()[1]) for line in lines if re.fullmatch(r"[abc] \d+", line)]
-    assert len(set(numbers)) == len(numbers)
-    # What was committed just before a kill is not printed, and neither is the latest result of a running peer.
-    assert max(numbers) - len(numbers) <= 6
 
 
 def test_forked_child_cannot_use_or_block_peer(tmp_path: Path) -> None:

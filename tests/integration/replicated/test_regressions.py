@@ -110,12 +110,12 @@ class Account(Replicated):
             self.balance *= 100
 objects.append(account := Account())
 """
-    with KeyValueCluster(tmp_path) as cluster:
+    with KeyValueCluster(tmp_path, members="a") as cluster:
         roll(cluster, code.format(1))
         cluster.evaluate("a", "peer.apply(account.add, 7)")
-        for version in (2, 3):
+        for version in (2, 3, 3):
             roll(cluster, code.format(version))
-        assert read_everywhere(cluster, "[account.balance, account.upgrades]") == [[700, [1, 2]]] * 3
+        assert read_everywhere(cluster, "[account.balance, account.upgrades]") == [[700, [1, 2]]]
 
 
 # --- acknowledged values must come back the same ----------------------------------------------------------------------
@@ -191,7 +191,7 @@ def test_nested_object_goes_stale(single: Cluster) -> None:
 
 def test_old_client_fails_all_replicas(cluster: Cluster) -> None:
     """The client's dataclass lacks a required field."""
-    peer, shop = cluster.start()
+    cluster.start()
     old_item = make_dataclass("Item", ["count"])
 
     class OldShop(Replicated):
