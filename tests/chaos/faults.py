@@ -27,9 +27,10 @@ from support.missing import missing_for_loop, missing_for_strace
 from support.namespaces import Route
 from support.process import Process, run_process
 from support.process_cluster import SECRET
-from zmqraft import RequestExpiredError, RequestTimeoutError, new_request_id
+from zmqraft import RequestExpiredError, RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigUpdateRefusedError
+from zmqraft.protocol import new_request_id
 
 #: The size of the disks that fill up.
 DISK_MIB = 64

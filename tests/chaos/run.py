@@ -32,9 +32,9 @@ from chaos.schedule import KINDS, Fault, draw_faults, draw_size, draw_workload
 from support.loop_file_system import mounted
 from support.namespaces import NamespaceNetwork
 from support.process_cluster import SECRET
-from zmqraft import Client, KeyValue, new_request_id
+from zmqraft import Client, KeyValue
 from zmqraft.client import ZmqRaftClient
-from zmqraft.protocol import LogEntry
+from zmqraft.protocol import LogEntry, new_request_id
 from zmqraft.testing.histories import HistoryError, Operation
 
 OK, VIOLATION, INVALID = "ok", "violation", "invalid"

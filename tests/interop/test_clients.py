@@ -14,11 +14,11 @@ from support.local_cluster import cluster_settings, wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient
 from support.process_cluster import SECRET
-from zmqraft import RequestExpiredError, new_request_id
+from zmqraft import RequestExpiredError
 from zmqraft.api import SnapshotContext
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotSupportedError
-from zmqraft.protocol import EntryType, LogEntry, request_id_seconds
+from zmqraft.protocol import EntryType, LogEntry, new_request_id, request_id_seconds
 from zmqraft.server import FileLog, RaftPersistence, build_peer
 from zmqraft.testing.entries import batch_of, make_entry
 

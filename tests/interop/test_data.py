@@ -20,10 +20,9 @@ from support.local_cluster import wait_for
 from support.node import NodeProcess
 from support.node_clients import entry_of
 from support.process_cluster import read_log
-from zmqraft import new_request_id
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import CorruptionError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, request_id_to_base64
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id, request_id_to_base64
 from zmqraft.server import FileLog, RaftPersistence
 from zmqraft.storage.recovery.verification import Severity, verify
 

@@ -12,8 +12,7 @@ from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node import LONG, NodeProcess
 from support.process_cluster import SECRET
 from support.writers import Writers, wait_all
-from zmqraft import new_request_id
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import FileLog, RaftPersistence
 
 UPDATES = 4000

@@ -9,9 +9,8 @@ import pytest
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeSubscriber
 from support.process_cluster import SECRET
-from zmqraft import new_request_id
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
-from zmqraft.protocol import LogEntry
+from zmqraft.protocol import LogEntry, new_request_id
 
 #: The kind of the peers, and that of the subscriber.
 CROSSED = [(PYTHON, NODE), (NODE, PYTHON)]

@@ -12,8 +12,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from support.command import WAIT_TIMEOUT_S
 from support.node_clients import NodeClient
 from support.process_cluster import ProcessCluster
-from zmqraft import new_request_id
 from zmqraft.client import ZmqRaftClient
+from zmqraft.protocol import new_request_id
 
 _IN_FLIGHT = 8
 
