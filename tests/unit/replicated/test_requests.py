@@ -268,3 +268,13 @@ def test_close_fails_calls_in_every_state(caller: Caller) -> None:
     futures.append(caller.call("late"))
     assert [error_type(future) for future in futures] == [ClosedError] * 5
     assert caller.session.next_time() is None
+
+
+@pytest.mark.parametrize(("size", "seconds"), [(0, (0, 2)), (4_000_000, (8, 10))], ids=["small", "large"])
+def test_retransmission_allows_for_the_transfer_time(caller: Caller, size: int, seconds: tuple[int, int]) -> None:
+    caller.call("a", size=size)
+    caller.batch()
+    sent_at = caller.now
+    while not caller.batches():
+        caller.advance(0.1)
+    assert seconds[0] <= caller.now - sent_at <= seconds[1]

@@ -235,6 +235,10 @@ class Request:
         """The message id, or empty bytes if none is assigned yet."""
         return self.frames[0]
 
+    def may_retransmit(self, now: float) -> bool:
+        """Return whether to send the overdue request again, although the leader replies to others."""
+        return True
+
     def prepare(self, session: RequestContext, now: float) -> bool:
         """Prepare for each transmission. Return False if the request must not be sent now."""
         return True

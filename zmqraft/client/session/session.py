@@ -445,7 +445,7 @@ class ClientSession:
         if not isinstance(deadline, IdleDeadline):
             return deadline
         timeout, setup_s = deadline.timeout, self._timeout_s - self._base_timeout_s
-        extended = max(deadline, self._transfer_at + timeout) + setup_s + _transfer_time_s(request)
+        extended = max(deadline, self._transfer_at + timeout) + setup_s + transfer_time_s(request)
         return min(extended, deadline - timeout + timeout.limit_s)
 
     def close(self, error: Exception | None = None) -> None:
@@ -758,7 +758,7 @@ class ClientSession:
             else:
                 self.await_reply(request, now)
         elif self._responded_at + self._timeout_s > now:
-            if request.liveness is Liveness.REPLIES:
+            if request.liveness is Liveness.REPLIES and request.may_retransmit(now):
                 self._retransmit(request, now)
             else:
                 self.await_reply(request, now)
@@ -770,7 +770,7 @@ class ClientSession:
 
     def _time_out(self, request: Request, now: float) -> None:
         """Abandon the connection, unless the backoff or a large request allows more time."""
-        allowed_s = self._timeout_s * self._backoff + max(map(_transfer_time_s, self._waiting.values()))
+        allowed_s = self._timeout_s * self._backoff + max(map(transfer_time_s, self._waiting.values()))
         deadline = max(request.touched_at, self._progress_at) + allowed_s
         if deadline > now:
             self._extended_until = min(deadline, now + self._timeout_s)
@@ -800,7 +800,7 @@ class ClientSession:
             self.await_reply(self._send_probe(now), now)
 
 
-def _transfer_time_s(request: Request) -> float:
+def transfer_time_s(request: Request) -> float:
     """Return the extra time allowed for a request because of its size."""
     size = sum(map(len, request.frames))
     return size / _TRANSFER_RATE_MIN if size >= _LARGE_SIZE else 0.0

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from zmqraft.client.session.requests import ClusterInfo, Request, RequestContext
-from zmqraft.client.session.session import ClientSession
+from zmqraft.client.session.session import ClientSession, transfer_time_s
 from zmqraft.errors import ClosedError, OutcomeUnknownError, RemoteProtocolError, RequestTimeoutError
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
@@ -170,7 +170,7 @@ class _Lane:
 class _Rpc(Request):
     """One message and its calls."""
 
-    __slots__ = ("_session", "attempts", "calls", "is_local", "lane", "operation")
+    __slots__ = ("_retransmit_at", "_session", "attempts", "calls", "is_local", "lane", "operation")
 
     def __init__(self, session: CallSession, operation: Callable[[], Operation], calls: list[Call]) -> None:
         super().__init__([b""], self)
@@ -181,12 +181,18 @@ class _Rpc(Request):
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
         self.is_local = False
+        self._retransmit_at = -math.inf
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         message_type, frames = encode_request(self.operation())
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
+        # The leader must also send the effects to its followers. Another copy would compete with them for the link.
+        self._retransmit_at = now + transfer_time_s(self)
         return True
+
+    def may_retransmit(self, now: float) -> bool:
+        return now >= self._retransmit_at
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         self._session.on_response(self, decode_response(frames), now)
