@@ -55,13 +55,15 @@ class Leader(InlineLeader):
         assert self.store.checksum == proposal.store.checksum
         self.proposals.append(proposal)
 
-    def invocation(self, command: BoundCommand[..., Any], *args: Any, key: str | None = None) -> Invocation:
+    def invocation(
+        self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any
+    ) -> Invocation:
         codec = self.services.catalog.commands[command.name].definition.codec
-        return command.name, None if key is None else hash_key(key), codec.encode(command.method.bind(args, {}))
+        return command.name, None if key is None else hash_key(key), codec.encode(command.method.bind(args, kwargs))
 
-    def apply(self, command: BoundCommand[..., Any], *args: Any, key: str | None = None) -> Any:
+    def apply(self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any) -> Any:
         codec = self.services.catalog.commands[command.name].definition.codec
-        return decode_result(codec, self.call(self.invocation(command, *args, key=key)))
+        return decode_result(codec, self.call(self.invocation(command, *args, key=key, **kwargs)))
 
     def announce(self, member_id: str, objects: Objects) -> None:
         """Let another member report that its code has these objects."""

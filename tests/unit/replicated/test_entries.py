@@ -23,7 +23,7 @@ def entry(before: Store, *writes: Write, size_max: int = 2**30) -> tuple[Store, 
     changes = WriteSet(before.spaces, revision := before.revision + 1)
     for write in writes:
         changes.add(write)
-    after = Store(changes.spaces, before.origin or b"id 1", b"id %d" % revision, revision)
+    after = Store(changes.spaces, before.origin or b"id 1", b"id %d" % revision, revision, term=1)
     return after, entries.encode(1, before.entry_id, after, [msgpack.packb((revision, "", "", writes))], size_max)
 
 

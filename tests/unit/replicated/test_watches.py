@@ -16,6 +16,7 @@ import pytest
 
 from support.logs import batch_of, make_entry
 from zmqraft import Change, CommandError, DecodeError, HistoryLostError, KeyValue, Watch
+from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated.calls import BlockingCaller, Channel
@@ -25,7 +26,7 @@ from zmqraft.replicated.node.messages import Position, ReadTable, Status
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.requests import Call
 from zmqraft.replicated.peer import catalog_of
-from zmqraft.replicated.store import entries
+from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet
 from zmqraft.replicated.watch import Selection, key_bounds, open_watch
@@ -354,6 +355,20 @@ def test_survives_recovery_that_loses_nothing_it_has_seen(cluster: Cluster) -> N
     cluster.recover(kept)
     cluster.write({"a": "new"})
     assert next(watch).value == "new"
+
+
+def test_refuses_revision_that_a_recovery_has_skipped(cluster: Cluster) -> None:
+    kept, lost = cluster.write({"a": 0}), cluster.write({"a": "lost"})
+    cluster.recover(kept)
+    position, store = cluster.states[-1]
+    jump = gaps.jump(store, store.term + RECOVERY_TERM_MARGIN, 0)
+    assert jump is not None
+    cluster.states[-1] = State(position, store._replace(spaces=jump.spaces, revision=jump.revision))
+    cluster.write({"a": "new"})
+    for revision in (kept, jump.revision):
+        assert next(cluster.watch(revision=revision)).value == "new"
+    with pytest.raises(HistoryLostError, match="another history"):
+        next(cluster.watch(revision=lost))
 
 
 def test_detects_other_origin(cluster: Cluster) -> None:

@@ -37,7 +37,7 @@ from zmqraft.replicated.node.messages import (
     refusal,
 )
 from zmqraft.replicated.node.worker import Steps
-from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
@@ -176,6 +176,8 @@ class Executor:
 
     def _round(self, now: float) -> Steps[None]:
         services = self._services
+        if (jump := gaps.jump(self._store, self._term, self._time_us)) is not None:
+            self._keep(jump, name=gaps.JUMP)
         if self._reviewed_members is None:
             self._announce(services.peer_id, services.manifest)
         yield from self._migrate()
@@ -227,9 +229,8 @@ class Executor:
 
     def _seal(self) -> None:
         previous, entry_id = self._store, self._services.random.randbytes(_ENTRY_ID_SIZE)
-        store = Store(
-            self._spaces, previous.origin or entry_id, entry_id, self._revision, self._time_us, self._uptime_us
-        )
+        origin = previous.origin or entry_id
+        store = Store(self._spaces, origin, entry_id, self._revision, self._time_us, self._uptime_us, self._term)
         payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
         proposal = Proposal(payloads, store, self._responses, self._successor)
         self._store, self._records, self._size, self._responses, self._successor = store, [], 0, [], None

@@ -31,7 +31,7 @@ from zmqraft.replicated.node.messages import (
 )
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store import entries
+from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.records import TABLE, changed_at_in_snapshot
 
 _T = TypeVar("_T")
@@ -144,7 +144,7 @@ class Watches:
     def add(self, request: Request, watch: Watch, deadline: float) -> None:
         """Serve a watch by ``deadline``. If it `is_ahead`, confirm the leadership first, because it is then refused."""
         seen, first = watch.position, self._log.snapshot.index
-        if self.is_ahead(watch):
+        if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
             self._respond(request, _lost(watch, _REPLACED))
         # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
         elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:

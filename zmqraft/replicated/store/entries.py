@@ -114,7 +114,7 @@ def apply(store: Store, term: int, data: bytes) -> Store:
         spaces = store.spaces.copy()
         for revision, _, _, writes in transactions:
             apply_writes(spaces, writes, operator.index(revision))
-        after = Store(spaces, store.origin or header.entry_id, *header[2:6])
+        after = Store(spaces, store.origin or header.entry_id, *header[2:6], term)
         checksum = after.checksum
     except (ValueError, TypeError, AttributeError, IndexError, msgpack.UnpackException) as error:
         raise ReplicaFailedError(f"the entry is malformed: {error}") from error

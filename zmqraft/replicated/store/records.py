@@ -183,6 +183,8 @@ class Store(NamedTuple):
     time_us: int = 0
     #: The total time for which the cluster has had a leader, in microseconds. Leases expire by this clock.
     uptime_us: int = 0
+    #: The term of the latest entry.
+    term: int = 0
     #: The fragments of an entry that is too large for the log, until the last one is applied.
     fragments: tuple[bytes, ...] = ()
 
@@ -281,7 +283,7 @@ class SnapshotLoader:
         """Return the store. Raises CorruptionError."""
         try:
             spaces, *fields = self._header
-            if [*map(type, fields)] != [bytes, bytes, int, int, int, tuple]:
+            if [*map(type, fields)] != [bytes, bytes, int, int, int, int, tuple]:
                 raise ValueError("invalid header")
             return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
         except (ValueError, TypeError, AttributeError) as error:

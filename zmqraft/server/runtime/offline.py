@@ -1,4 +1,4 @@
-"""Operations on a stopped peer's data: compaction, skipping entries, and forcing a new membership.
+"""Operations on a stopped peer's data: compaction, skipping entries, forcing a new membership, and restoring.
 
 Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
 
@@ -14,6 +14,7 @@ import contextlib
 import errno
 import importlib
 import importlib.util
+import secrets
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -22,6 +23,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from zmqraft.api import SnapshotContext, StateMachineBase
+from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
@@ -43,9 +45,6 @@ from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
 
 _T = TypeVar("_T")
-
-#: Number of terms added to the local term, since the other peers may have reached higher terms.
-_TERM_MARGIN = 1000
 
 
 def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
@@ -359,7 +358,7 @@ def _plan_recovery(settings: Settings, peers: Sequence[tuple[str, str]] | None, 
                 last_index=log.last_index,
                 last_term=log.last_term,
                 commit_index=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
-                term=max(state.current_term, log.last_term) + _TERM_MARGIN,
+                term=max(state.current_term, log.last_term) + RECOVERY_TERM_MARGIN,
                 skewed_snapshots=_skewed_snapshots(settings.data, fs),
             )
     except StorageError as error:
@@ -438,3 +437,37 @@ def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     directory, log_path = PurePath(path).parent, settings.data.log_path
     with wrap_os_errors(f"back up {path} (no data was modified)"):
         return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else directory))
+
+
+# --- restore --------------------------------------------------------------------------------------------------------
+
+
+def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[bytes]]]) -> None:
+    """Create the data of a new cluster with an exclusive state machine, whose only member is this peer.
+
+    Args:
+        settings: The peer settings.
+        load: Returns the last term of the old cluster, and the snapshot to start from. It is called once the directory
+            is known to be usable, and before any data is written.
+
+    Raises:
+        ConfigurationError: The data directory is in use, or already has data.
+        StorageError: The data cannot be written.
+    """
+    data = settings.data
+    peers = _new_configuration(settings, ClusterConfiguration.from_value(settings.peer_urls), None).to_value()
+    with lock_directory(data.directory):
+        for path in (data.raft_path, data.log_path, data.snapshot_path, data.state_path):
+            if path.exists():
+                raise ConfigurationError(
+                    f"{path} exists, and a restore never overwrites data; move {data.directory} away, and retry"
+                )
+        last_term, chunks = load()
+        term, context = last_term + RECOVERY_TERM_MARGIN, SnapshotContext(peers, is_zmqraft=True)
+        SnapshotFile.create(data.snapshot_path, 1, term, chunks, context=context).close()
+        open_log(settings).close()
+        with contextlib.closing(open_persistence(settings)) as state:
+            record = AdmissionRecord(secrets.token_hex(8), cluster_id=secrets.token_hex(8), is_exclusive=True)
+            state.update_admission(record.encode())
+            # A peer refuses to start with a log but no term, so an interrupted restore cannot pass for a complete one.
+            state.update_vote(term, settings.id)

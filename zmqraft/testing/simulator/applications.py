@@ -404,7 +404,7 @@ class Applications:
 
     def stop_calling(self) -> None:
         """Start no more operations."""
-        self._is_calling, self._coordination.is_healed = False, True
+        self._is_calling = False
 
     def finish(self) -> None:
         """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
@@ -470,7 +470,7 @@ class Applications:
         survivor = self._random.choice([peer for peer in self._voters() if peer is not cluster.leader()])
         cluster.kill(survivor.id)
         survivor.is_down_permanently = True
-        # A recovery can grant a lock twice, and reuse its token.
+        # A recovery can grant a lock twice.
         self._is_calling, self._lease_rate = True, 0.0
         self._coordination.stop_checking_leases()
         self._next_operation()

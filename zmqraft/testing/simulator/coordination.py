@@ -25,8 +25,6 @@ class Coordination:
     """The leases, locks and watches of one run. ``counts`` receives statistics."""
 
     def __init__(self, cluster: SimulatedCluster, history: ObjectHistory, counts: Counter[str]) -> None:
-        #: Whether the faults have ended.
-        self.is_healed = False
         self._cluster = cluster
         self._history = history
         self._counts = counts
@@ -162,7 +160,6 @@ class Coordination:
             if app.node is not None and is_current and len(app.bank.journal) < length:
                 raise Violation("watch", f"{name} sees event {length} before its objects do")
             self._watched[app] = length
-            # A revision alone cannot reveal a recovery, so only resume from one during the faults.
-            if random.random() < 0.15 and not self.is_healed:
+            if random.random() < 0.15:
                 await app.process.sleep(random.choice((0.0, 0.4)))
                 watch = app.caller.watch(app.bank, "recent", revision=change.revision)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
 
+from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.replicated.node.replica import State
@@ -78,6 +79,7 @@ class ObjectHistory:
         self.stores = [Store({})]
         #: Whether a recovery has discarded committed entries.
         self.is_recovered = False
+        self._revision_before_recovery = 0
         # The number of events after each log index, and the model after each number of events.
         self._lengths = [0]
         self._models = [_Model()]
@@ -121,6 +123,8 @@ class ObjectHistory:
                     store = entries.apply(before, batch.term(offset), batch.payload(offset))
                 except ReplicaFailedError as error:
                     raise Violation("write set", f"committed entry {len(self.stores)} is invalid: {error}") from None
+            if store.term >= RECOVERY_TERM_MARGIN and store.revision <= self._revision_before_recovery:
+                raise Violation("order", f"revision {store.revision} is used again after the recovery")
             self.stores.append(store)
             if store.changed_at("Bank") != before.changed_at("Bank"):
                 events += self._replay()
@@ -152,7 +156,7 @@ class ObjectHistory:
 
     def truncate_after(self, index: int) -> None:
         """Forget the entries that a recovery has discarded."""
-        self.is_recovered = True
+        self.is_recovered, self._revision_before_recovery = True, self.stores[-1].revision
         del self.stores[index + 1 :], self._lengths[index + 1 :], self._models[self._lengths[-1] + 1 :]
         self._positions = {call: position for call, position in self._positions.items() if position < self.length}
 
