@@ -23,9 +23,9 @@ _STATUS_BROKEN_PIPE = 141
 _SECTIONS = {
     "Run a cluster": ("demo", "init", "run", "bootstrap"),
     "Monitor": ("status", "top", "doctor"),
-    "Read and write": ("kv", "log", "console"),
+    "Read and write": ("state", "history", "kv", "log", "console"),
     "Coordinate": ("lock", "locks"),
-    "Administer": ("member", "keys", "data"),
+    "Administer": ("member", "keys", "backup", "restore", "data"),
 }
 #: Raised by click 8.2 and later for a group without a subcommand. Older versions print the help themselves.
 _NO_SUBCOMMAND = getattr(click.exceptions, "NoArgsIsHelpError", ())

@@ -1,0 +1,179 @@
+"""Backup files, which hold the retained history of a cluster. See docs/backup.md, "File format".
+
+``state`` and ``history`` also read the cluster through such a file, so that a slow pager cannot outlast the history.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+from typing import IO, Any, Final, NamedTuple
+
+import click
+import msgpack
+from rich.console import Console
+from rich.progress import Progress
+
+from zmqraft.cli.options import ClusterAddress
+from zmqraft.client import SnapshotChunk, ZmqRaftSubscriber
+from zmqraft.errors import CorruptionError, ReplicaFailedError
+from zmqraft.protocol import EntryType
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes
+
+_MAGIC: Final = b"zmqraft backup 1\n"
+_DIGEST_SIZE: Final = hashlib.sha256().digest_size
+_READ_SIZE: Final = 1024 * 1024
+_NO_OBJECTS: Final = "the cluster has no replicated objects; to read its log, use zmqraft log read"
+
+before_option = click.option(
+    "--before", type=click.IntRange(min=1), metavar="REVISION", help="Use the state just before this revision."
+)
+backup_option = click.option(
+    "--backup", type=click.Path(exists=True, dir_okay=False), metavar="FILE", help="Read a backup, not the cluster."
+)
+
+
+class Step(NamedTuple):
+    """The effect of one entry."""
+
+    before: Store
+    transactions: list[entries.Committed]
+    after: Store
+
+
+def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
+    """Write a backup with everything that was committed before this call. The timeout applies to each response."""
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()
+    with (
+        ZmqRaftSubscriber(cluster.urls, **cluster.credentials) as log,
+        Progress(console=Console(stderr=True), transient=True, disable=not is_terminal) as progress,
+    ):
+        task = progress.add_task("Connecting", total=None)
+        base_index, index, last_index = 0, 0, log.read_index(timeout=cluster.timeout)
+        # The end of the usable data. The leader may compact its log, or change, at any point of the download.
+        end = file.write(_MAGIC)
+        while index < last_index:
+            item = log.get_batch(cluster.timeout)
+            if not isinstance(item, SnapshotChunk) or item.offset == 0:
+                _discard_after(file, end)
+            if isinstance(item, SnapshotChunk):
+                if item.offset == 0 and not item.data.startswith(SNAPSHOT_MAGIC):
+                    raise click.ClickException(_NO_OBJECTS)
+                file.write(msgpack.packb(item.data))
+                progress.update(task, description="Snapshot", completed=item.offset + len(item.data), total=item.size)
+                if item.is_last:
+                    _discard_before(file, end)
+                    base_index, index, end = item.index, item.index, file.tell()
+                continue
+            for offset in range(len(item)):
+                if item.type(offset) == EntryType.STATE:
+                    if not (payload := item.payload(offset)).startswith((entries.MAGIC, entries.FRAGMENT_MAGIC)):
+                        raise click.ClickException(_NO_OBJECTS)
+                    file.write(msgpack.packb((item.term(offset), payload)))
+            index, end = item.last_index, file.tell()
+            progress.update(task, description="Entries", completed=index - base_index, total=last_index - base_index)
+    if end == len(_MAGIC):
+        raise click.ClickException(_NO_OBJECTS)
+    file.write(_digest(file, end))
+    file.flush()
+
+
+def _discard_after(file: IO[bytes], offset: int) -> None:
+    if file.tell() > offset:
+        file.truncate(file.seek(offset))
+
+
+def _discard_before(file: IO[bytes], offset: int) -> None:
+    """Move the bytes from ``offset`` on to the start of the values."""
+    if (target := len(_MAGIC)) < offset:
+        for data in _read(file, offset, file.tell()):
+            file.seek(target)
+            target += file.write(data)
+        file.truncate(target)
+
+
+def _read(file: IO[bytes], start: int, stop: int) -> Iterator[bytes]:
+    for offset in range(start, stop, _READ_SIZE):
+        file.seek(offset)
+        yield file.read(min(_READ_SIZE, stop - offset))
+
+
+def _digest(file: IO[bytes], size: int) -> bytes:
+    digest = hashlib.sha256()
+    for data in _read(file, 0, size):
+        digest.update(data)
+    return digest.digest()
+
+
+@contextlib.contextmanager
+def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[Step]]:
+    """`replay` a backup file, or else the history of the cluster."""
+    with tempfile.TemporaryFile() if backup is None else open(backup, "rb") as file:
+        if backup is None:
+            download(cluster, file)
+        yield replay(file, backup or "the history of the cluster")
+
+
+def replay(file: IO[bytes], name: str) -> Iterator[Step]:
+    """Verify a backup. Then yield a step without transactions for its snapshot, and one for each entry.
+
+    Raises:
+        CorruptionError: The file is damaged, or is not a backup.
+    """
+    values, loader = _read_values(file, name), SnapshotLoader()
+    try:
+        value = next(values, None)
+        store = Store({})
+        if isinstance(value, bytes):
+            loader.feed(value.removeprefix(SNAPSHOT_MAGIC))
+            while isinstance(value := next(values, None), bytes):
+                loader.feed(value)
+            store = loader.finish()
+        yield Step(store, [], store)
+        while value is not None:
+            term, payload = value
+            before, store = store, entries.apply(store, term, payload)
+            if (entry := entries.assemble(before.fragments, payload)[1]) is not None:
+                yield Step(before, entries.decode(entry)[1], store)
+            value = next(values, None)
+    except (ReplicaFailedError, ValueError, TypeError, msgpack.UnpackException) as error:
+        raise CorruptionError(f"{name} is invalid: {error}") from error
+
+
+def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
+    size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
+    file.seek(0)
+    if file.read(len(_MAGIC)) != _MAGIC:
+        raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
+    if _digest(file, size) != file.read():
+        raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")
+    unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=2)
+    for data in _read(file, len(_MAGIC), size):
+        unpacker.feed(data)
+        yield from unpacker
+
+
+def state_before(steps: Iterator[Step], revision: int | None) -> Store:
+    """Return the state just before a revision, or the last state."""
+    store = next(steps).after
+    if revision is not None and revision <= store.revision:
+        raise click.ClickException(
+            f"revision {revision} is too old: the history starts with {store.revision + 1}; use an older backup"
+        )
+    for before, transactions, store in steps:
+        if revision is not None and revision <= store.revision:
+            spaces, last = before.spaces.copy(), before.revision
+            for each in transactions:
+                if each.revision >= revision:
+                    break
+                apply_writes(spaces, each.writes, each.revision)
+                last = each.revision or last
+            return store._replace(spaces=spaces, revision=last)
+    if revision is not None:
+        raise click.ClickException(f"revision {revision} is too new: the history ends with {store.revision}")
+    return store

@@ -1,0 +1,44 @@
+"""``zmqraft backup``: copy the replicated objects of a running cluster to a file."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+
+import click
+
+from zmqraft.cli.archive import download
+from zmqraft.cli.options import ClusterAddress, cluster_options
+from zmqraft.cli.output import notice
+from zmqraft.storage import OS_FILE_SYSTEM
+from zmqraft.storage.fs.failure import wrap_os_errors
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@cluster_options
+def backup(cluster: ClusterAddress, file: Path) -> None:
+    """Back up the objects of a running cluster to FILE.
+
+    The backup has every write that was acknowledged before it began, and the retained history. FILE must not exist, and
+    appears only once it is complete. Requires the reader role.
+    """
+    _check_absent(file)
+    with wrap_os_errors(f"write {file}"):
+        handle, name = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
+    try:
+        with open(handle, "w+b") as partial:
+            download(cluster, partial)
+            os.fsync(handle)
+        _check_absent(file)
+        Path(name).rename(file)
+    finally:
+        Path(name).unlink(missing_ok=True)
+    OS_FILE_SYSTEM.sync_directory(str(file.parent))
+    notice(f"wrote {file} ({file.stat().st_size} bytes)")
+
+
+def _check_absent(file: Path) -> None:
+    if os.path.lexists(file):
+        raise click.ClickException(f"{file} exists, and a backup never overwrites a file; choose another name")

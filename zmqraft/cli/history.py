@@ -1,0 +1,116 @@
+"""``zmqraft history``: print who changed what, and when."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import click
+
+from zmqraft.cli.archive import backup_option, open_history
+from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
+from zmqraft.cli.output import Output, notice
+from zmqraft.cli.state import INTERNAL, describe, locate, render_value
+from zmqraft.replicated.store.records import EMPTY, Space, Write, apply_writes, within
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
+
+def _parse_time(ctx: click.Context, param: click.Parameter, text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not an ISO 8601 time, such as 2030-01-31T14:00") from None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+@click.command()
+@json_option
+@click.option("--key", metavar="KEY", help="Only writes to the items with this key: a string, or JSON.")
+@click.option("--since", metavar="TIME", callback=_parse_time, help="Start at this ISO 8601 time, by default in UTC.")
+@click.option("--until", metavar="TIME", callback=_parse_time, help="Stop before this time.")
+@backup_option
+@click.argument("path", metavar="[OBJECT[.ATTRIBUTE]]", required=False)
+@cluster_options
+def history(
+    cluster: ClusterAddress,
+    path: str | None,
+    key: str | None,
+    since: datetime | None,
+    until: datetime | None,
+    backup: str | None,
+    as_json: bool,
+) -> None:
+    """Print who changed the replicated objects, and when.
+
+    Lists the retained transactions, oldest first: the revision, the time, the name of the caller's key, the command,
+    and the old (-) and new (+) values. Requires the reader role.
+    """
+    output = Output()
+    with open_history(cluster, backup) as steps:
+        base = next(steps).after
+        if base.revision and (since is None or since <= _time(base.time_us)):
+            notice(f"the retained history starts after revision {base.revision}, at {_format(_time(base.time_us))}")
+        for before, transactions, after in steps:
+            time = _time(after.time_us)
+            if until is not None and time >= until:
+                break
+            if since is not None and time < since:
+                continue
+            spaces = before.spaces.copy()
+            for revision, caller, name, writes in transactions:
+                changes = [*_changes(spaces, writes, path, key)]
+                # Without a filter, also list the commands that only set timers, and the jumps of the revision.
+                if changes or (revision and path is None and key is None and not name.startswith("_")):
+                    fields = {"revision": revision, "time": _format(time), "caller": caller or None, "command": name}
+                    if as_json:
+                        output.json({**fields, "writes": changes})
+                    else:
+                        _print(output, fields, changes)
+
+
+def _time(time_us: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=time_us)
+
+
+def _format(time: datetime) -> str:
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _changes(
+    spaces: dict[str, Space], writes: Iterable[Write], path: str | None, key: str | None
+) -> Iterator[dict[str, Any]]:
+    """Apply writes to ``spaces``, and yield the JSON of the selected ones."""
+    # What a dropped space was is recorded in its parent, which may have been dropped before it.
+    initial = spaces.copy()
+    for write in writes:
+        name, record_key, _ = write
+        if name.startswith("#"):
+            continue
+        old = spaces.get(name, EMPTY)
+        apply_writes(spaces, [write], 0)
+        new = spaces.get(name, EMPTY)
+        # Dropping a space deletes all of its records.
+        for each in old.keys() if record_key is None else [record_key]:
+            place = locate(initial if record_key is None else spaces, name, each)
+            if _is_selected(place, path, key):
+                records = {"old": old.get(each), "new": new.get(each)}
+                yield place | {field: render_value(data) for field, data in records.items() if data is not None}
+
+
+def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bool:
+    if place["path"].startswith(INTERNAL) if path is None else not within(place["path"], path):
+        return False
+    return key is None or ("key" in place and key in (place["key"], json.dumps(place["key"], ensure_ascii=False)))
+
+
+def _print(output: Output, fields: dict[str, Any], changes: list[dict[str, Any]]) -> None:
+    output.line("  ".join(str(value or "-") for value in fields.values()))
+    for change in changes:
+        for sign, field in ((b"  - ", "old"), (b"  + ", "new")):
+            if field in change:
+                output.line(sign + describe(change, change[field]))

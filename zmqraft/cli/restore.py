@@ -1,0 +1,51 @@
+"""``zmqraft restore``: create a new cluster from a backup."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Iterable
+
+import click
+
+from zmqraft.cli.archive import before_option, replay, state_before
+from zmqraft.cli.options import peer_options
+from zmqraft.cli.output import notice
+from zmqraft.replicated.node.manifests import MEMBERS
+from zmqraft.replicated.node.sessions import SESSIONS
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.offline import restore_offline
+
+_ORIGIN_SIZE = 8
+
+
+@click.command()
+@before_option
+@click.argument("file", type=click.Path(exists=True, dir_okay=False))
+@peer_options
+def restore(settings: Settings, file: str, before: int | None) -> None:
+    """Create a new cluster from a backup.
+
+    Writes the data directory of the peer ID, which must have no data. Run this for one peer only, after stopping the
+    old cluster. Then start that peer, and the others with empty data directories, and restart all clients.
+
+    To undo a command, find its revision with 'zmqraft history', and pass it to --before. All later writes are undone
+    with it.
+    """
+    store = Store({})
+
+    def load() -> tuple[int, Iterable[bytes]]:
+        nonlocal store
+        with open(file, "rb") as stream:
+            store = state_before(replay(stream, file), before)
+        spaces = {name: space for name, space in store.spaces.items() if name not in (SESSIONS, MEMBERS)}
+        # The new origin invalidates all positions in the old log. The old term makes the revisions jump.
+        store = store._replace(spaces=spaces, origin=secrets.token_bytes(_ORIGIN_SIZE), fragments=())
+        return store.term, itertools.chain([SNAPSHOT_MAGIC], store.parts())
+
+    restore_offline(settings, load)
+    notice(
+        f"restored revision {store.revision} to {settings.data.directory}. Start {settings.id}, and the other peers "
+        "with empty data directories. Then restart all clients"
+    )

@@ -1,0 +1,94 @@
+"""``zmqraft state``: print the data of replicated objects, without their code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import click
+
+from zmqraft.cli.archive import backup_option, before_option, open_history, state_before
+from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
+from zmqraft.cli.output import Output
+from zmqraft.replicated.store import codec
+from zmqraft.replicated.store.keys import decode_key
+from zmqraft.replicated.store.records import EMPTY, MARKERS, QUEUE, TABLE, Space, Store
+from zmqraft.replicated.store.schema import SCHEMAS
+
+#: The first characters of the library's own spaces, and of its own objects.
+INTERNAL: Final = ("#", "_")
+
+
+@click.command()
+@json_option
+@before_option
+@backup_option
+@click.argument("path", metavar="[OBJECT[.ATTRIBUTE]]", required=False)
+@cluster_options
+def state(cluster: ClusterAddress, path: str | None, backup: str | None, before: int | None, as_json: bool) -> None:
+    """Print the data of the replicated objects.
+
+    Prints a line for each attribute, and for each item of a table or queue, all from one revision. Requires the reader
+    role.
+    """
+    with open_history(cluster, backup) as steps:
+        store = state_before(steps, before)
+    if path is None:
+        paths = _objects(store)
+    elif store.space(SCHEMAS).get(path.encode(errors="replace")) is not None or _attribute(store.spaces, path):
+        paths = [path]
+    else:
+        raise click.ClickException(f"no object or attribute {path!r}; the objects are: {', '.join(_objects(store))}")
+    output = Output()
+    for each in paths:
+        for place, record in _walk(store, each):
+            if as_json:
+                output.json({**place, "value": render_value(record)})
+            else:
+                output.line(describe(place, render_value(record)))
+
+
+def _objects(store: Store) -> list[str]:
+    return [name for name in map(bytes.decode, store.space(SCHEMAS).keys()) if not name.startswith(INTERNAL)]
+
+
+def _attribute(spaces: Mapping[str, Space], path: str) -> bytes | None:
+    parent, _, name = path.rpartition(".")
+    return None if parent.startswith("#") else spaces.get(parent, EMPTY).get(name.encode(errors="replace"))
+
+
+def _walk(store: Store, path: str) -> Iterator[tuple[dict[str, Any], bytes]]:
+    record, space = _attribute(store.spaces, path), store.space(path)
+    if record is not None and not (record in MARKERS and space.length):
+        yield {"path": path}, record
+    for key in space.keys():  # noqa: SIM118
+        place = locate(store.spaces, path, key)
+        if "key" in place:
+            yield place, space.get(key) or b""
+        else:
+            yield from _walk(store, place["path"])
+
+
+def locate(spaces: Mapping[str, Space], name: str, key: bytes) -> dict[str, Any]:
+    """Return the JSON fields that identify a record: ``path``, and ``key`` if it is an item of a table or queue."""
+    if _attribute(spaces, name) in (TABLE, QUEUE):
+        return {"path": name, "key": _render_key(decode_key(key))}
+    return {"path": f"{name}.{key.decode()}"}
+
+
+def _render_key(key: object) -> Any:
+    if isinstance(key, tuple):
+        return [_render_key(element) for element in key]
+    return key if key is None or isinstance(key, int | str) else str(key)
+
+
+def render_value(record: bytes) -> Any:
+    """Convert a record for JSON. One that stands for a table, queue or nested object becomes an empty one."""
+    return [] if record == QUEUE else {} if record in MARKERS else codec.inspect(record)
+
+
+def describe(place: Mapping[str, Any], value: Any) -> bytes:
+    """Format a record as an assignment."""
+    key = f"[{json.dumps(place['key'], ensure_ascii=False)}]" if "key" in place else ""
+    return f"{place['path']}{key} = {json.dumps(value, ensure_ascii=False)}".encode(errors="backslashreplace")
