@@ -19,7 +19,7 @@ from zmqraft.replicated.node import sessions
 from zmqraft.replicated.node.executor import Executor, Proposal, Request
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.messages import DROP, RETURNED, SKIPPED, Commands, OpenSession, Status, decode_refusal
-from zmqraft.replicated.node.worker import Aborted
+from zmqraft.replicated.node.worker import Aborted, Job
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.transaction import Context, Transaction
 
@@ -240,6 +240,26 @@ def test_failing_timer_backs_off_and_blocks_no_other(caplog: pytest.LogCaptureFi
     leader.apply(account.add, 7)
     leader.pass_time(60)
     assert (account.balance, leader.store.space(timers.FAILING).length) == (2, 0)
+
+
+def test_endless_timers_leave_time_for_other_work() -> None:
+    leader = Leader(account := Account())
+    for _ in range(50):
+        leader.apply(account.add_later, 1, -5)
+    leader.apply(account.add_later, 2, 1)
+    leader.wall_us += 1_000_000
+    steps, outcome, timeouts = leader.executor.steps(), None, []
+    while not account.balance:
+        step, outcome = steps.send(outcome), None
+        # A job that fails stands for one that never ends.
+        if isinstance(step, Job) and (outcome := step.function()).error is not None:
+            leader.wall_us += round(step.timeout * 1e6)
+            timeouts.append(step.timeout)
+            outcome = Aborted("")
+    assert timeouts[:50] == [5] + [0.1] * 49
+    # A command that is merely slow gets its full time again.
+    leader.wall_us += 60_000_000
+    assert next(step for step in steps if isinstance(step, Job)).timeout == 5
 
 
 def test_timer_outlives_code_without_its_command(caplog: pytest.LogCaptureFixture) -> None:

@@ -268,6 +268,14 @@ def test_old_code_cannot_write_upgraded_data() -> None:
     assert leader.proposals[-1].successor == "b"
 
 
+def test_old_code_does_not_invent_attribute_that_upgrade_has_removed() -> None:
+    store = Leader(app(2, lambda self, _: delattr(self, "seats"), kept=0), stored(seats=Table({1: 2}), kept=1)).store
+    view_of(old := app(seats=Table(), kept=0), store)
+    with pytest.raises(AttributeError, match=r"App\.seats .* version 2.* deploy"):
+        _ = old.seats
+    assert vars(old) == {"kept": 1}
+
+
 # --- handing over -----------------------------------------------------------------------------------------------------
 
 

@@ -214,6 +214,27 @@ def test_rejects_state_that_would_not_be_replicated(namespace: dict[str, Any], m
         type("Bad", (Replicated,), namespace)
 
 
+def test_rejects_timer_from_before_the_start() -> None:
+    app = App()
+    app.inner.call_later(60, app.inner.add)
+    with pytest.raises(ValueError, match=r"App\.inner has set a timer .* in a command"):
+        catalog_of(app)
+
+
+class UnprintableError(Exception):
+    def __str__(self) -> str:
+        raise SystemExit
+
+    __repr__ = __str__
+
+
+@pytest.mark.parametrize("scope", [{"Error": UnprintableError}, {"Error": KeyError, "__name__": None}])
+def test_exception_that_cannot_be_described_fails_only_its_call(scope: dict[str, Any]) -> None:
+    leader = Leader(app := type("App", (Replicated,), {"run": command(lambda _: exec("raise Error", scope))})())
+    with pytest.raises(CommandError, match=r"App\.run raised .*Error"):
+        leader.apply(app.run)
+
+
 def test_rejects_object_in_two_places(lab: Lab) -> None:
     with pytest.raises(ValueError, match="already belongs to a peer"):
         catalog_of(lab.app)

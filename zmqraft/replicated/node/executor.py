@@ -60,6 +60,9 @@ _ENTRY_SIZE_MIN: Final = 64 * 1024
 _TICK_MIN, _TICK_MAX = 0.05, 1.0
 #: Seconds between sweeps for expired sessions and idempotency keys.
 _SWEEP_INTERVAL: Final = 60.0
+#: After a timer was aborted, those of its command get a short time limit for this multiple of the full one. Otherwise,
+#: a dozen endless timers would leave no time for anything else.
+_SUSPICION_FACTOR: Final = 10
 _ENTRY_ID_SIZE: Final = 8
 #: The caller of timers and migrations.
 _CLUSTER: Final = Caller("", "", KeyRole.PEER)
@@ -153,6 +156,8 @@ class Executor:
         self._ages: dict[str, Age] = {}
         self._reviewed_members: Sequence[str] | None = None
         self._reported_timers: set[str] = set()
+        # By command: until when its timers get a short time limit.
+        self._suspect_until: dict[str, float] = {}
         self._sweep_at = self._tick_at = -math.inf
 
     def steps(self) -> Steps[None]:
@@ -306,9 +311,13 @@ class Executor:
             return function(transaction.draft(path), **transaction.scope.decode(arguments))
 
         transaction = Transaction(definition, self._spaces, self._context(caller))
-        outcome = yield from self._services.invoker.transact(name, transaction, run)
+        services = self._services
+        is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
+        outcome = yield from services.invoker.transact(name, transaction, run, is_suspect=is_suspect)
         if outcome.error is None:
             self._commit(transaction, outcome.record)
+        elif outcome.is_aborted and timer_id is not None and not is_suspect:
+            self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
         return outcome
 
     def _obstacle(self, name: str, target: Target | None) -> Outcome | None:

@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 #: A slow command is blamed on a plain attribute from this many bytes, or on a scan from this many items.
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 _LARGE_SCAN_COUNT: Final = 1000
+#: The time limit of a timer whose command has recently exceeded the full one, in seconds.
+_SUSPECT_TIMEOUT: Final = 0.1
 #: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
 _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
@@ -46,6 +48,11 @@ class Outcome:
     #: For an exception, its class and place. The status shows this, because a message may quote application data.
     exception: str | None = None
     is_bug: bool = False
+
+    @property
+    def is_aborted(self) -> bool:
+        """For a call that was run, whether it has exceeded its time limit."""
+        return self.error is not None and self.exception is None
 
     @property
     def summary(self) -> str:
@@ -87,17 +94,30 @@ class Invoker:
         return {"commands": counters, "slowCommands": self._causes.copy(), "incidents": incidents}
 
     def transact(
-        self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], *, is_bulk: bool = False
+        self,
+        name: str,
+        transaction: Transaction,
+        function: Callable[[Transaction], Any],
+        *,
+        is_bulk: bool = False,
+        is_suspect: bool = False,
     ) -> Steps[Outcome]:
-        """Run a transaction. ``is_bulk`` selects the limits for upgrades. After an error, discard the transaction."""
+        """Run a transaction. After an error, discard it.
+
+        ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short time limit.
+        """
         limit = "upgrade_timeout" if is_bulk else "command_timeout"
-        job = Job(partial(self._run_transaction, name, transaction, function, is_bulk), getattr(self._limits, limit))
+        timeout = min(self._limits.command_timeout, _SUSPECT_TIMEOUT) if is_suspect else getattr(self._limits, limit)
+        job = Job(partial(self._run_transaction, name, transaction, function, is_bulk), timeout)
         started_at = self._now()
         ending = yield job
         seconds = self._now() - started_at
         if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
         transaction.close()
+        if is_suspect and isinstance(ending, Aborted):
+            message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
+            ending = Outcome(refusal(CommandError(message)), message)
         return self._account(name, ending, seconds, limit)
 
     def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
@@ -148,7 +168,7 @@ class Invoker:
         counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
         counters.calls += 1
         counters.seconds += seconds
-        if outcome.error is not None and outcome.exception is None:
+        if outcome.is_aborted:
             counters.aborted += 1
             self._incidents[name, "aborted"] = (self._now(), f"{self._limits.command_timeout:g} s")
             return
@@ -163,6 +183,14 @@ class Invoker:
             self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 
     def _failure(self, name: str, codec: Codec, error: BaseException) -> Outcome:
+        # Describing an exception runs application code, and an exception from a job would stop the peer.
+        try:
+            return self._describe(name, codec, error)
+        except BaseException:
+            message = f"{name} raised {type(error).__name__}, whose details cannot be read"
+            return Outcome(refusal(CommandError(message)), message, None, type(error).__name__)
+
+    def _describe(self, name: str, codec: Codec, error: BaseException) -> Outcome:
         frames = [
             f"{frame.f_code.co_filename}:{line}"
             for frame, line in traceback.walk_tb(error.__traceback__)

@@ -58,7 +58,7 @@ class Catalog:
 
     Raises:
         TypeError: An attribute cannot be stored.
-        ValueError: An object or a mutable value is in two places.
+        ValueError: An object or a mutable value is in two places, or an object has already set a timer.
     """
 
     def __init__(self, objects: Mapping[str, Replicated], types: Iterable[type] = ()) -> None:
@@ -83,6 +83,11 @@ class Catalog:
     def _add_instances(self, path: str, instance: Replicated) -> dict[str, Replicated]:
         if source_of(instance) is not None:
             raise ValueError(f"{path} already belongs to a peer; create a new object for each peer")
+        if hasattr(instance, "_zmqraft_has_timer"):
+            raise ValueError(
+                f"{path} has set a timer before it was passed to a peer, such as in __init__, so it would never fire; "
+                "set it in a command, and call that with peer.apply()"
+            )
         for other_path, other in self.instances.items():
             if other is instance:
                 raise ValueError(f"{path} is the same object as {other_path}; an object can only be in one place")

@@ -140,9 +140,11 @@ class Replicated(_HasDict):
             belongs to a peer, this is the version of the data, which lags behind the class during a rolling deploy.
     """
 
-    __slots__ = ("_zmqraft_path", "_zmqraft_source")
+    __slots__ = ("_zmqraft_has_timer", "_zmqraft_path", "_zmqraft_source")
     __zmqraft_not_a_value__ = "assign a nested object to an attribute in __init__, or use a dataclass"
 
+    #: Set once a plain object has dropped a timer.
+    _zmqraft_has_timer: bool
     _zmqraft_path: str
     _zmqraft_source: Source | None
     _zmqraft_version = 1
@@ -308,6 +310,7 @@ def _add_timer(
         raise TypeError(f"a timer needs a @command of self or of a nested object, such as self.expire, not {command!r}")
     arguments = command.method.bind(args, kwargs)
     if source is None:
+        object.__setattr__(owner, "_zmqraft_has_timer", True)
         return Timer(0)
     return Timer(source.writable(path_of(owner), "call_later()").add_timer(command.name, arguments, delay, lease))
 

@@ -80,6 +80,11 @@ class View:
     def _definition(self, path: str) -> Definition:
         return self._definitions[path.partition(".")[0]]
 
+    def _is_outdated(self, path: str) -> bool:
+        """Return whether the data of an object has a higher version than this code."""
+        version = self.version(path)
+        return version is not None and version > self._definition(path).classes[path].version
+
     # --- for instances and collections --------------------------------------------------------------------------------
 
     @property
@@ -96,7 +101,8 @@ class View:
 
     def names(self, path: str) -> Iterable[str]:
         definition = self._definition(path)
-        records = dict(definition.initial.get(path, EMPTY).items()) | dict(self.current().space(path).items())
+        initial = EMPTY if self._is_outdated(path) else definition.initial.get(path, EMPTY)
+        records = dict(initial.items()) | dict(self.current().space(path).items())
         names = {key.decode(): data for key, data in records.items()}
         return [name for name, data in names.items() if data != NESTED or f"{path}.{name}" in definition.classes]
 
@@ -116,6 +122,10 @@ class View:
         if (data := spaces.get(path, EMPTY).get(key)) is None:
             # The leader has not stored this attribute yet, perhaps because it runs older code.
             spaces, data = definition.initial, definition.initial_record(path, key)
+            if data is not None and self._is_outdated(path):
+                raise AttributeError(
+                    f"{path}.{name} does not exist in version {self.version(path)} of the data; deploy the new code"
+                )
         if (cached := definition.decoded.get((path, name))) is not None and cached[0] is data:
             return cached[1]
         full_path = f"{path}.{name}"
