@@ -10,6 +10,7 @@ finds the application's classes, and `registry` holds them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from types import MappingProxyType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -142,6 +143,7 @@ class Scope:
         "_codec",
         "_has_adapted",
         "_has_volatile",
+        "_instances",
         "_is_upgrade",
         "_reads",
         "_registry",
@@ -156,18 +158,19 @@ class Scope:
         #: The mutable values that were encoded, by id.
         self._seen: dict[int, Any] = {}
         self._unknown: dict[int, UnknownFields] = {}
-        #: The data that was decoded, with the instances in it.
-        self._reads: list[tuple[bytes, list[Any]]] = []
+        #: The data that was decoded, each with the index of its first instance. With a list per record, a large scan
+        #: would spend half its time in the garbage collector.
+        self._reads: list[tuple[bytes, int]] = []
+        self._instances: list[Any] = []
         #: The old record and the new value of each change.
         self._changes: list[tuple[bytes | None, object]] = []
         self._has_adapted = self._has_volatile = False
 
     def decode(self, data: bytes) -> Any:
         """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
-        instances: list[Any] = []
-        self._reads.append((data, instances))
+        self._reads.append((data, len(self._instances)))
         try:
-            return unpack(data, self._registry, self._adapt, False, instances)
+            return unpack(data, self._registry, self._adapt, False, self._instances)
         except Exception as error:
             raise _decode_error(error) from error
 
@@ -213,7 +216,10 @@ class Scope:
             return
         # An instance that comes from none of the changed records, such as an argument, may be the replacement.
         records = {old for old, _ in self._changes}
-        stored = {id(each) for data, instances in self._reads if bytes(data) in records for each in instances}
+        stored: set[int] = set()
+        for (data, start), (_, end) in pairwise([*self._reads, (b"", len(self._instances))]):
+            if bytes(data) in records:
+                stored.update(map(id, self._instances[start:end]))
         for _, value in self._registry.walk([value for _, value in self._changes]):
             if value.__class__ in lost and id(value) not in stored:
                 kept = self._unknown[id(value)].fields if id(value) in self._unknown else ()
