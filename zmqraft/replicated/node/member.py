@@ -214,7 +214,7 @@ class Member(ExclusiveStateMachine):
             self._update()
         elif self.peer is not None:
             self.peer.call_soon(self._update)
-        # Last, because it may wake the application's thread, which would take the GIL before the responses are sent.
+        # Last, because it may wake the application's thread, which should find the results of its calls waiting.
         self._on_change()
 
     def _update(self) -> None:
