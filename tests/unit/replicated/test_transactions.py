@@ -120,11 +120,16 @@ def test_rejects_command(lab: Lab, source: str, error: type[Exception], message:
     assert (lab.app.revision, lab.app.inner.total) == (revision, 0)
 
 
+def test_returns_collection_as_plain_copy(lab: Lab) -> None:
+    table, queue = lab.run(lambda app: app.table), lab.run(lambda app: app.queue)
+    assert (type(table), table, type(queue), queue) == (dict, {"a": Row(["x"])}, list, [Row([])])
+
+
 @pytest.mark.parametrize(
     ("body", "message"),
     [
         (lambda app: app.inner.add() or sys, "the result of App.run: .*module"),
-        (lambda app: app.inner.add() or app.table, r"the result of App.run: .*dict\(table\)"),
+        (lambda app: app.inner.add() or [app.table], r"the result of App.run: .*dict\(table\)"),
         (lambda app: app.inner.add() or bytes(8 * MIB), r"the result of App.run has \d+ bytes"),
     ],
 )

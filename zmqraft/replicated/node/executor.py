@@ -39,6 +39,7 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
+from zmqraft.replicated.store.collections import as_result
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
@@ -308,7 +309,7 @@ class Executor:
         def run(transaction: Transaction) -> Any:
             if timer_id is not None:
                 transaction.cancel_timer(timer_id)
-            return function(transaction.draft(path), **transaction.scope.decode(arguments))
+            return as_result(function(transaction.draft(path), **transaction.scope.decode(arguments)))
 
         transaction = Transaction(definition, self._spaces, self._context(caller))
         services = self._services

@@ -19,6 +19,7 @@ from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.collections import as_result
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.transaction import SIZE_MAX, Transaction
 from zmqraft.replicated.store.view import View
@@ -146,7 +147,8 @@ class Invoker:
         definition, path, function = target
         codec, running.source = definition.codec, view
         try:
-            return Outcome(_encode_result(codec, name, function(view.instance(path), **codec.decode(arguments))))
+            value = as_result(function(view.instance(path), **codec.decode(arguments)))
+            return Outcome(_encode_result(codec, name, value))
         except BaseException as error:
             return self._failure(name, codec, error)
         finally:

@@ -399,6 +399,11 @@ class Queue(MutableSequence[_V]):
         return deque(self)
 
 
+def as_result(value: Any) -> Any:
+    """Copy a collection that a method returns, so that ``return self.seats`` survives a change to `Table`."""
+    return value.copy() if type(value) is Table else [*value] if type(value) is Queue else value
+
+
 def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
     """Return the storage of a collection."""
     return collection._items
