@@ -167,6 +167,23 @@ def test_reports_only_orphans_that_hold_data() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "kind"),
+    [(Table, Queue, "table"), (dict, app, "plain value"), (app, dict, "nested object"), (Queue, app, "queue")],
+)
+def test_reports_attribute_of_another_kind(old: Any, new: Any, kind: str) -> None:
+    assert orphans(app(data=new()), stored(data=old())) == [f"{kind} App.data"]
+
+
+def test_class_attribute_cannot_overwrite_stored_one() -> None:
+    first = Leader(old := app(run=lambda self: setattr(self, "count", 5)))
+    first.apply(old.run)
+    new = app(run=lambda self: setattr(self, "count", self.count + 1))
+    type(new).count = 0
+    with pytest.raises(TypeError, match="would hide the stored value"):
+        Leader(new, first.store).apply(new.run)
+
+
 # --- upgrades ---------------------------------------------------------------------------------------------------------
 
 

@@ -226,6 +226,12 @@ def test_rejects_timer_from_before_the_start() -> None:
         catalog_of(app)
 
 
+def test_rejects_timer_for_no_lease() -> None:
+    inner: Any = Inner()
+    with pytest.raises(TypeError, match="needs the id of a lease"):
+        inner.call_on_lease_end(None, inner.add)
+
+
 class UnprintableError(Exception):
     def __str__(self) -> str:
         raise SystemExit

@@ -17,12 +17,13 @@ import msgpack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.keys import encode_key
-from zmqraft.replicated.store.records import EMPTY, MARKERS, TABLE, Space, Store, within
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store, within
 from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, Schema, age_of, read_schema
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible
 
 #: The number of records that one step converts or rewrites.
 _CHUNK: Final = 500
+_KINDS: Final[dict[bytes | None, str]] = {TABLE: "table", QUEUE: "queue", NESTED: "nested object"}
 
 Spaces = Callable[[], Mapping[str, Space]]
 
@@ -171,6 +172,11 @@ def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> lis
         for path in sorted({*schema.attributes} - {*definition.attributes}):
             if path.rpartition(".")[0] in definition.classes and _record_of(store.spaces, path) is not None:
                 found.append(f"attribute {path}")
+        for path in definition.attributes:
+            old, new = _record_of(store.spaces, path), _record_of(definition.initial, path)
+            # Only plain values and collections can stand in for each other.
+            if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
+                found.append(f"{_KINDS.get(old, 'plain value')} {path}")
         for class_name, fields in schema.fields.items():
             known = definition.codec.fields.get(class_name)
             for field in [""] if known is None else sorted({*fields} - {*known}):

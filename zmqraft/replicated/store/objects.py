@@ -254,7 +254,10 @@ class Replicated(_HasDict):
 
         Raises:
             LeaseLostError: The lease has already ended.
+            TypeError: ``lease`` is not the id of a lease.
         """
+        if type(lease) is not int:
+            raise TypeError(f"call_on_lease_end() needs the id of a lease, such as lease.id, not {lease!r}")
         return _add_timer(self, command, args, kwargs, 0.0, lease)
 
     def upgrade(self, old_version: int) -> None:

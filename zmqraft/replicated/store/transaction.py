@@ -203,7 +203,7 @@ class Transaction(WriteSet):
     def _write_attribute(self, path: str, name: str, value: Any, placed: dict[int, str]) -> None:
         key, full_path = name.encode(), f"{path}.{name}"
         old = self.space(path).get(key)
-        if old is None and hasattr(self.definition.classes[path], name):
+        if hasattr(self.definition.classes[path], name):
             raise TypeError(
                 f"{full_path} is also a class attribute, which would hide the stored value; remove it from the class, "
                 "and assign it in __init__"
