@@ -127,9 +127,13 @@ class Subject(contextlib.ExitStack):
                 self.run(call)
 
 
-def descriptor_count() -> int:
+def open_files() -> set[str]:
     gc.collect()
-    return len(os.listdir("/dev/fd"))
+    found = set()
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add(f"{name} {os.readlink(f'/proc/self/fd/{name}')}")
+    return found
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -145,12 +149,13 @@ def _open_shared_resources(tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.fixture(params=CLASSES)
 def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]:
-    threads, descriptors = {*threading.enumerate()}, descriptor_count()
+    threads, files = {*threading.enumerate()}, open_files()
     with Subject(request.param, tmp_path) as subject:
         yield subject
     lock_directory(tmp_path / "a").close()
-    wait_for(lambda: {*threading.enumerate()} <= threads, "all threads to end")
-    wait_for(lambda: descriptor_count() <= descriptors, "all files and sockets to be closed")
+    with contextlib.suppress(AssertionError):
+        wait_for(lambda: {*threading.enumerate()} <= threads and open_files() <= files, "the cleanup")
+    assert ({*threading.enumerate()} - threads, open_files() - files) == (set(), set())
 
 
 def test_use_and_close_before_start(subject: Subject) -> None:

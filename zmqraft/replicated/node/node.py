@@ -423,7 +423,7 @@ class Node:
     def _repair(self, member: Member, peer: RaftPeer) -> Routine[None]:
         """Whenever the replica has failed, follow the leader until the local log can continue."""
         while True:
-            while not member.has_failed:
+            while member.replica.failure is None:
                 yield math.inf
             yield from self._follow(member.replica, lambda: member.is_current)
             logger.warning("%s: repaired the objects with a copy from the leader", self.id)
@@ -462,7 +462,8 @@ class Node:
         first: Position | None = None
         while True:
             _, value, position = yield from self._request(partial(ReadState, index, loader.cursor))
-            if value is None or position != (first := first or position):
+            first = first or position
+            if value is None or position != first:
                 return False
             loader.feed(value[0])
             index = position.log_index

@@ -373,12 +373,13 @@ class Method:
 
     def name_in(self, cls: type) -> str:
         """Return the name under which a class has this method. Raises TypeError if a subclass overrides it."""
-        if getattr(getattr(cls, self.name, None), "method", None) is not self:
+        found: object = getattr(getattr(cls, name := self.name, None), "method", None)
+        if found is not self:
             raise TypeError(
                 f"{self.function.__qualname__} is not {cls.__name__}.{self.name or self.function.__name__}; pass a "
                 "method that is defined in the class body, and not overridden"
             )
-        return self.name
+        return name
 
 
 class BoundCommand(Generic[_P, _R]):
