@@ -67,6 +67,13 @@ class Locking(LockingBase):
         """
         return Lease(self._lease(ttl))
 
+    async def grant_lease(self, *, ttl: float = TTL) -> int:
+        """Return the id of a new lease that is not renewed.
+
+        The argument and errors are those of `zmqraft.Peer.grant_lease`.
+        """
+        return await self._grant_lease(ttl)
+
     def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
         """Return a context manager for a distributed lock.
 

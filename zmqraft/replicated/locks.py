@@ -15,7 +15,7 @@ from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.node.requests import Kind
-from zmqraft.replicated.store.locks import LOCKS, LockInfo, LockRequest, check_text, check_ttl
+from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockInfo, LockRequest, check_text, check_ttl
 
 #: The default duration of a lease, in seconds.
 TTL: Final = 10.0
@@ -133,6 +133,12 @@ class LockingBase(CallerBase):
         check_ttl(ttl)
         return partial(acquire, self._channel, self._new_signal, Terms(float(ttl), self._timeout))
 
+    async def _grant_lease(self, ttl: float) -> int:
+        check_ttl(ttl)
+        lease = self._channel.random.randrange(1, LEASE_ID_LIMIT)
+        await self._call_locks(Kind.COMMAND, "grant", lease=lease, ttl=float(ttl))
+        return lease
+
     def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> Acquire:
         label = f"{socket.gethostname()}:{os.getpid()}" if label is None else label
         check_text("name", name)
@@ -147,15 +153,15 @@ class LockingBase(CallerBase):
     async def _locks(self, name: str | None) -> dict[str, LockInfo]:
         if name is not None:
             check_text("name", name)
-        return cast("dict[str, LockInfo]", await self._call_locks(Kind.QUERY, "describe", name))
+        return cast("dict[str, LockInfo]", await self._call_locks(Kind.QUERY, "describe", name=name))
 
     async def _break_lock(self, name: str) -> LockRequest | None:
         check_text("name", name)
-        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name))
+        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name=name))
 
-    async def _call_locks(self, kind: Kind, method: str, name: str | None) -> Any:
+    async def _call_locks(self, kind: Kind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()
-        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", codec.encode({"name": name})))
+        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", codec.encode(arguments)))
 
 
 class Locking(LockingBase, BlockingCaller):
@@ -180,6 +186,26 @@ class Locking(LockingBase, BlockingCaller):
             ValueError: ``ttl`` is invalid.
         """
         return Lease(self._lease(ttl))
+
+    def grant_lease(self, *, ttl: float = TTL) -> int:
+        """Return the id of a new lease that is not renewed.
+
+        It ends no earlier than ``ttl`` seconds after this call began, whatever the wall clocks do. Use it for a
+        heartbeat that must stop when your own loop hangs, whereas `lease` is renewed while the process lives::
+
+            while is_healthy():
+                peer.apply(kv.put, "workers/1", "ok", lease=peer.grant_lease(ttl=10))
+                time.sleep(2)
+
+        This can raise the same errors as ``apply``.
+
+        Args:
+            ttl: The duration of the lease in seconds, at least 0.1. Time without a leader does not count.
+
+        Raises:
+            ValueError: ``ttl`` is invalid.
+        """
+        return run(self._grant_lease(ttl))
 
     def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
         """Return a context manager for a distributed lock.

@@ -115,6 +115,21 @@ def test_lease_end_runs_bound_command(member: tuple[Peers, Peer, Registry]) -> N
         peer.apply(registry.add, "api", lease.id)
 
 
+def test_granted_lease_is_not_renewed(member: tuple[Peers, Peer, Registry]) -> None:
+    peers, peer, registry = member
+
+    async def grant() -> int:
+        async with async_client(peers) as client:
+            return await client.grant_lease(ttl=SHORT_TTL)
+
+    start = time.monotonic()
+    peer.apply(registry.add, "blocking", peer.grant_lease(ttl=SHORT_TTL))
+    peer.apply(registry.add, "asyncio", asyncio.run(grant()))
+    wait_for(lambda: "blocking" not in registry.names, "the expiry")
+    assert time.monotonic() - start >= SHORT_TTL
+    wait_for(lambda: not registry.names, "the other expiry")
+
+
 def test_waiters_get_lock_in_order(peers: Peers, peer: Peer, name: str) -> None:
     order: list[str] = []
 
