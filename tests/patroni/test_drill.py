@@ -175,7 +175,8 @@ class Cluster:
         return self.wait_for(primary, "a primary with two standbys")
 
     def wait_demoted(self, node: str) -> None:
-        self.wait_for(lambda: self.query(node, "SELECT pg_is_in_recovery()") == [True], f"the demotion of {node}")
+        # Its shutdown waits for the unreachable standbys, but it already refuses connections.
+        self.wait_for(lambda: node not in self.primaries(), f"the demotion of {node}")
 
     def roles(self) -> dict[str, str]:
         """Return a node for each role that ``patronictl list`` shows."""
