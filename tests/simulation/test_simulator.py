@@ -29,6 +29,17 @@ from zmqraft.testing.simulator.protocol_invariants import ResponseTracker
 from zmqraft.testing.simulator.run import OBJECTS
 
 ROOT = Path(__file__).parent.parent.parent
+#: What must happen in the applications for their checks to mean something.
+OBJECT_EVENTS = (
+    "corrupted replicas",
+    "handovers",
+    "locks",
+    "ring events",
+    "takeovers",
+    "unknown outcomes",
+    "upgrade events",
+    "watched changes",
+)
 
 
 def fresh_seed() -> int:
@@ -89,7 +100,9 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("workload", "kinds"), [(Workload(), KINDS), (OBJECTS, APPLICATION_KINDS)], ids=["log", "objects"]
+    ("workload", "kinds"),
+    [(Workload(), KINDS), (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS])],
+    ids=["log", "objects"],
 )
 def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str]) -> None:
     missing = set(kinds)
@@ -98,6 +111,13 @@ def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str])
         if not missing:
             break
     assert not missing
+
+
+def test_replicas_drop_history_that_recovery_discards() -> None:
+    """With one lost entry, the next entries of the survivor are Raft's own, which any state accepts."""
+    results = [run_seed(seed, [Fault("cluster recovery", 1.0, 0.0, 1, 0)], workload=OBJECTS) for seed in range(1, 7)]
+    assert [result.message for result in results if result.violation] == []
+    assert any(result.counts["cluster recovery"] for result in results)
 
 
 def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:

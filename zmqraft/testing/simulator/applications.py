@@ -99,6 +99,8 @@ class Applications:
         self.history = ObjectHistory(shared_catalog(LATEST))
         #: Starts a stopped peer.
         self.start_peer: Callable[[str], None] = cluster.start
+        #: If not 0, the run ends with a recovery that loses at least this many entries.
+        self.lost_count = 0
         #: How often each notable thing has happened.
         self.counts: Counter[str] = Counter()
         self._faults = Counter(fault.kind for fault in faults)
@@ -122,6 +124,8 @@ class Applications:
         self._keyed_calls: list[_Call] = []
         # The code versions to which leaders have handed over since the last deploy.
         self._handovers: list[int] = []
+        # After a recovery, replicas of an earlier term may still have discarded entries.
+        self._first_term = 0
         self._is_calling = True
         self._coordination = Coordination(cluster, self.history, self.counts)
         self._exit_stack = ExitStack()
@@ -182,6 +186,16 @@ class Applications:
         node = Node(config, new_catalog(code), process)
         caller = self._random.choice((SimulatedObjectPeer, StepwiseObjectPeer))(process, node)
         self._all.append(app := Application(process, code, caller, node.catalog.instances["Bank"], node, config.peers))
+        on_change = node.on_change
+
+        def check() -> None:
+            replica = node.replica
+            if node.member is None and replica.failure is None and replica.state.position.term >= self._first_term:
+                # The node would catch an exception.
+                process.call_later(0.0, partial(self.history.check_replica, process.name, replica.state))
+            on_change()
+
+        node.on_change = check
         return app
 
     def _take_over(self, app: Application, member: Member) -> None:
@@ -409,7 +423,7 @@ class Applications:
     def finish(self) -> None:
         """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
         self._check_liveness()
-        if self._random.random() < 0.15 and len(self._voters()) > 2:
+        if self.lost_count and len(self._voters()) > 2:
             self._recover()
             self._check_liveness()
 
@@ -474,8 +488,10 @@ class Applications:
         self._is_calling, self._lease_rate = True, 0.0
         self._coordination.stop_checking_leases()
         self._next_operation()
-        cluster.run(0.3)
+        count = len(self.history.stores) + self.lost_count
+        self._wait(lambda: len(self.history.stores) >= count, "entries that the survivor lacks")
         self._is_calling = False
+        cluster.run(0.005)
         for peer in cluster.alive:
             cluster.kill(peer.id)
         for peer in cluster.peers.values():
@@ -483,9 +499,11 @@ class Applications:
         cluster.trace.note(cluster.now, f"*** recovery from {survivor.id}")
         request_id = int(survivor.wall_seconds()).to_bytes(4) + b"recovery"
         with mock.patch.object(offline, "new_request_id", return_value=request_id):
-            offline.recover_offline(survivor.settings, None, lambda plan: True, fs=survivor.disk)
+            recovery = offline.recover_offline(survivor.settings, None, lambda plan: True, fs=survivor.disk)
+        assert recovery is not None
+        self._first_term = recovery.term
         self.history.truncate_after(cluster.invariants.on_recover(survivor.id))
-        self.counts["recoveries"] += 1
+        self.counts["cluster recovery"] += 1
         for app in self._all:
             app.seen = None
             app.process.has_exited |= survivor.id not in app.seeds

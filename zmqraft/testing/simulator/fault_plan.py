@@ -75,6 +75,7 @@ APPLICATION_KINDS: dict[str, _Limits] = {
     "application restart": (0.3, 0.0, 0, 1, 2),
     "application pause": (0.2, 1.5, 0, 1, 2),
     "raw update": (0.2, 0.0, 0, 1, 2),
+    "cluster recovery": (0.12, 0.0, 1, 4, 1),
     # Locks are only exclusive if the rates of two clocks differ by less than 25%.
     "clock drift": (0.2, 2.0, 0.9, 1.11, 2),
     # Additional peers make a run slow.

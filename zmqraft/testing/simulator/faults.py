@@ -444,6 +444,11 @@ class Faults:
         self._apps.pause_remote(random, fault.duration)
         self.delivered[fault.kind] += 1
 
+    def _cluster_recovery(self, fault: Fault, random: Random) -> None:
+        """Plan a recovery for the end of the run, which needs three members. It loses a few entries."""
+        self._apps.lost_count = int(fault.value)
+        self._optional.add(fault.kind)
+
     def _raw_update(self, fault: Fault, random: Random) -> None:
         self._apps.send_raw_update((self._cluster.leader() or self._victim(random)).id, random)
         self.delivered[fault.kind] += 1
