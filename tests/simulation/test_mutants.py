@@ -12,7 +12,7 @@ from zmqraft.errors import ZmqRaftError
 from zmqraft.testing.simulator import run_seed
 
 #: How a scenario may fail: an assertion, a Violation, an error from a peer that detected the bug, or a missing reply.
-_FAILURES = (AssertionError, LookupError, ZmqRaftError, ValueError, Failed)
+_FAILURES = (AssertionError, LookupError, TimeoutError, ZmqRaftError, ValueError, Failed)
 
 
 @pytest.mark.parametrize(

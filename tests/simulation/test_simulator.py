@@ -113,13 +113,6 @@ def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str])
     assert not missing
 
 
-def test_replicas_drop_history_that_recovery_discards() -> None:
-    """With one lost entry, the next entries of the survivor are Raft's own, which any state accepts."""
-    results = [run_seed(seed, [Fault("cluster recovery", 1.0, 0.0, 1, 0)], workload=OBJECTS) for seed in range(1, 7)]
-    assert [result.message for result in results if result.violation] == []
-    assert any(result.counts["cluster recovery"] for result in results)
-
-
 def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """The network is patched to lose no messages. Without the delivery check, the run would pass."""
     seed = next(

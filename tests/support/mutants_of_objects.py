@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, both, changed
+from support.mutant import Mutant, RareMutant, both, changed
+from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.leader import Leader
 from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.messages import Status
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
@@ -27,20 +29,22 @@ OBJECTS = (
             changed(Leader, "__init__", "self.term = state.position.term", "self.term = peer.engine.raft.current_term"),
         ),
     ),
-    Mutant(
+    RareMutant(
         "objects: the speculative state survives a refusal",
         "",
         changed(Leader, "_append", "self._discard_speculation()", "pass"),
+        "simulation/test_objects.py::test_call_runs_again_after_refusal",
     ),
     Mutant(
         "objects: a replica ignores the leader's checksum",
         "",
         changed(entries, "apply", "checksum != header.checksum", "False"),
     ),
-    Mutant(
+    RareMutant(
         "objects: an observer keeps the history that a recovery has discarded",
         "",
         changed(Leader, "_poll", "log.term_at(index) != term", "log.term_at(index) is None"),
+        "simulation/test_objects.py::test_observer_drops_history_that_recovery_discards",
     ),
     # Nothing uncommitted is visible.
     Mutant(
@@ -61,10 +65,11 @@ OBJECTS = (
             Leader, "_query", "(queries, self._state)", "(queries, self._state._replace(store=self._appended_store))"
         ),
     ),
-    Mutant(
+    RareMutant(
         "objects: a read does not confirm the leadership",
         "",
         changed(Leader, "_read", "self._engine.begin_read(on_confirmed)", "on_confirmed(0)"),
+        "simulation/test_objects.py::test_isolated_leader_serves_no_query",
     ),
     Mutant(
         "objects: a call returns before the local replica includes it",
@@ -77,10 +82,14 @@ OBJECTS = (
         "",
         changed(Executor, "_handle", "operation.number == session.number", "False"),
     ),
-    Mutant(
+    RareMutant(
         "objects: a retry from an expired session moves to a new one",
         "",
         changed(CallSession, "on_response", "rpc.attempts > 1", "False"),
+        (
+            "unit/replicated/test_requests.py::test_refusal_is_definite_unless_earlier_attempt_may_have_run",
+            {"first": None, "second": Status.SESSION_EXPIRED, "error": OutcomeUnknownError},
+        ),
     ),
     Mutant(
         "objects: an idempotency key is forgotten",
@@ -103,10 +112,14 @@ OBJECTS = (
             "self._request_update,",
         ),
     ),
-    Mutant(
+    RareMutant(
         "objects: one wrong clock advances the cluster time",
         "",
         changed(LeaderClock, "read", "clocks[-majority]", "clocks[-1]"),
+        (
+            "unit/replicated/test_clock.py::test_one_wrong_clock_neither_advances_nor_delays_time",
+            {"size": 3, "error": 3600},
+        ),
     ),
     Mutant(
         "objects: a timer fires early",
@@ -137,20 +150,22 @@ OBJECTS = (
         "",
         changed(Scope, "encode", "None if self._is_upgrade else self._unknown", "None"),
     ),
-    Mutant(
+    RareMutant(
         "objects: leadership moves to any member that has the command",
         "",
         changed(manifests, "successor", "leader_id not in best or since[member_id] > since[leader_id]", "True"),
+        "unit/replicated/test_migration.py::test_renamed_command_moves_leadership_only_to_reachable_newer_code",
     ),
     Mutant(
         "objects: new code runs on the data before its upgrade",
         "",
         changed(Executor, "_obstacle", "self._ages[root] is Age.SAME", "True"),
     ),
-    Mutant(
+    RareMutant(
         "objects: an upgrade does not wait for all members",
         "",
         changed(migration, "migrate", "lagging_members(definition, spaces(), members)", "False"),
+        ("unit/replicated/test_migration.py::test_upgrade_waits_for_all_members", {"is_removed": False}),
     ),
     # Locks and watches.
     Mutant(
@@ -168,15 +183,17 @@ OBJECTS = (
         "",
         changed(Locks, "_holder", "prefix((name,))", "prefix((name,), reverse=True)"),
     ),
-    Mutant(
+    RareMutant(
         "objects: a lease expires early",
         "",
         changed(Locks, "_extend", "context.uptime_us + ttl_us", "context.uptime_us + ttl_us // 2"),
+        ("unit/replicated/test_leases.py::test_partitioned_holder_gives_up_before_expiry", {"fault": "can_send"}),
     ),
-    Mutant(
+    RareMutant(
         "objects: a watch skips compacted changes",
         "",
         changed(Watches, "_skip_snapshot", " and changed_at <= watcher.revision", ""),
+        "unit/replicated/test_watches.py::test_compaction_fails_only_watchers_that_lack_changes",
     ),
     Mutant(
         "objects: a watch does not update the earlier pages of the contents",

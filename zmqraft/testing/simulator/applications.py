@@ -51,6 +51,8 @@ from zmqraft.testing.simulator.object_history import ObjectHistory
 from zmqraft.testing.simulator.peer import SimulatedPeer
 from zmqraft.testing.simulator.runner import Process
 
+#: The space that a corrupted replica gains.
+_CORRUPTION: Final = "#corruption"
 #: The time limit for each step of the recovery once the cluster is healthy, in seconds.
 _RECOVERY_SECONDS: Final = 30.0
 
@@ -138,7 +140,7 @@ class Applications:
         """Start the processes that are not members, and the workload."""
         random = self._random
         for kind in random.sample(("client", "client", "observer", "standby"), 2):
-            self._start_remote(kind)
+            self.start_remote(kind)
         self._cluster.call_at(0.0, self._next_operation)
         if random.random() < 0.5:
             # Tiny pages split the contents and the changes of a watch.
@@ -154,9 +156,10 @@ class Applications:
         self._cluster.trace.note(self._cluster.now, f"{name} starts")
         return Process(self._cluster, host, name, Random(self._random.random()))
 
-    def _start_remote(self, kind: str) -> None:
+    def start_remote(self, kind: str, host: SimulatedPeer | None = None) -> Application:
+        """Start a "client", an "observer" or a "standby" worker on the machine of a peer."""
         cluster = self._cluster
-        host = cluster.peers[self._random.choice(cluster.ids)]
+        host = host or cluster.peers[self._random.choice(cluster.ids)]
         process, code = self._new_process(kind, host), self._code_of(host.id)
         if kind == "client":
             client = SimulatedObjectClient(process, {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids})
@@ -165,6 +168,7 @@ class Applications:
             node = self._add_node(process, code, is_observer=kind == "observer").node
             assert node is not None
             process.call_later(0.0, node.start)
+        return self._all[-1]
 
     def _code_of(self, peer_id: str) -> int:
         return self._codes.setdefault(peer_id, self._codes["1"])
@@ -190,7 +194,8 @@ class Applications:
 
         def check() -> None:
             replica = node.replica
-            if node.member is None and replica.failure is None and replica.state.position.term >= self._first_term:
+            is_detected = replica.failure is not None and _CORRUPTION in replica.state.store.spaces
+            if node.member is None and not is_detected and replica.state.position.term >= self._first_term:
                 # The node would catch an exception.
                 process.call_later(0.0, partial(self.history.check_replica, process.name, replica.state))
             on_change()
@@ -247,7 +252,7 @@ class Applications:
         """Kill a client, an observer or a standby worker, and start another one."""
         if remote := [app for app in self._alive if app.process.incarnation is None]:
             random.choice(remote).process.has_exited = True
-        self._start_remote(random.choice(("client", "observer", "standby")))
+        self.start_remote(random.choice(("client", "observer", "standby")))
 
     def pause_remote(self, random: Random, seconds: float) -> None:
         """Suspend a client, an observer or a standby worker."""
@@ -274,7 +279,7 @@ class Applications:
             is_due = is_next and batch.last_index < len(stores) and stores[batch.last_index].entry_id != store.entry_id
             if is_due and not known:
                 del replica.apply
-                spaces = store.spaces | {"#corruption": EMPTY.write(b"key", b"value")}
+                spaces = store.spaces | {_CORRUPTION: EMPTY.write(b"key", b"value")}
                 replica.state = replica.state._replace(store=store._replace(spaces=spaces))
                 self.counts["corrupted replicas"] += 1
             Replica.apply(replica, batch, known)
@@ -424,7 +429,7 @@ class Applications:
         """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
         self._check_liveness()
         if self.lost_count and len(self._voters()) > 2:
-            self._recover()
+            self.recover(self._isolate_survivor())
             self._check_liveness()
 
     def _voters(self) -> list[SimulatedPeer]:
@@ -478,8 +483,8 @@ class Applications:
                 if app.process.is_alive:
                     self.history.check_replica(app.process.name, node.replica.state)
 
-    def _recover(self) -> None:
-        """Lose the majority, and recover from a member that lags, as with ``zmqraft data recover``."""
+    def _isolate_survivor(self) -> SimulatedPeer:
+        """Stop a follower, let the others commit some entries, and return it."""
         cluster = self._cluster
         survivor = self._random.choice([peer for peer in self._voters() if peer is not cluster.leader()])
         cluster.kill(survivor.id)
@@ -492,6 +497,11 @@ class Applications:
         self._wait(lambda: len(self.history.stores) >= count, "entries that the survivor lacks")
         self._is_calling = False
         cluster.run(0.005)
+        return survivor
+
+    def recover(self, survivor: SimulatedPeer) -> None:
+        """Lose all other members, and continue with the data of one, as with ``zmqraft data recover``."""
+        cluster = self._cluster
         for peer in cluster.alive:
             cluster.kill(peer.id)
         for peer in cluster.peers.values():

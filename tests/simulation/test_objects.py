@@ -1,0 +1,73 @@
+"""Scenarios for replicated objects that random seeds rarely reach. The simulator's checks apply throughout."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from zmqraft.errors import RequestTimeoutError
+from zmqraft.testing.simulator import SimulatedCluster
+from zmqraft.testing.simulator.applications import Applications
+from zmqraft.testing.simulator.callers import Application
+
+
+class Scenario:
+    """Three members, and one more process on the leader's machine, which has made one call."""
+
+    def __init__(self, kind: str) -> None:
+        self.cluster = cluster = SimulatedCluster(3)
+        self.applications = Applications(cluster, [])
+        self.history = self.applications.history
+        cluster.start()
+        cluster.run(1.0)
+        leader = cluster.leader()
+        assert leader is not None
+        self.leader, self.follower = leader, next(peer for peer in cluster.alive if peer is not leader)
+        self.app = self.applications.start_remote(kind, leader)
+        self._numbers = itertools.count(1)
+        self.write()
+        cluster.run(0.2)
+
+    def run(self, operation: Callable[[], Awaitable[Any]]) -> None:
+        async def run(_: Application) -> None:
+            await operation()
+
+        self.app.spawn(run)
+        self.cluster.run_until(lambda: not self.app.pending, 5.0)
+
+    def write(self) -> None:
+        self.history.on_attempt(number := next(self._numbers))
+        self.run(lambda: self.app.caller._apply(self.app.bank.transfer, (number, "a", "b", 1), {}))
+
+
+def test_call_runs_again_after_refusal() -> None:
+    """The log refuses entries during a leadership transfer. This one fails, so the term continues."""
+    scenario = Scenario("client")
+    leader, term = scenario.leader, scenario.leader.running.raft.current_term
+    scenario.cluster.kill(scenario.follower.id)
+    leader.call_soon(lambda: leader.running.transfer.begin(scenario.follower.id, leader.now(), "a test", force=False))
+    scenario.cluster.run_until(lambda: leader.running.transfer.in_progress)
+    scenario.write()
+    assert (scenario.history.length, leader.running.raft.current_term) == (2, term)
+
+
+def test_isolated_leader_serves_no_query() -> None:
+    scenario = Scenario("client")
+    scenario.cluster.partition([scenario.leader.id])
+    client = scenario.app.caller.options(timeout=0.1)
+    with pytest.raises(RequestTimeoutError):
+        scenario.run(lambda: client._query(scenario.app.bank.audit, (), {}))
+
+
+def test_observer_drops_history_that_recovery_discards() -> None:
+    """After the one lost entry, the survivor's log continues with Raft's own entries, which any state accepts."""
+    scenario = Scenario("observer")
+    scenario.cluster.kill(scenario.follower.id)
+    scenario.write()
+    assert scenario.app.bank.audit().length == 2
+    scenario.applications.recover(scenario.follower)
+    scenario.run(scenario.app.caller._refresh)
+    assert scenario.app.bank.audit().length == 1
