@@ -298,6 +298,13 @@ def test_close_interrupts_running_command(subject: Subject) -> None:
     assert isinstance(pending.exception(WAIT_TIMEOUT_S), ClosedError)
 
 
+@pytest.mark.parametrize("subject", ["Peer"], indirect=True)
+def test_close_releases_deferred_snapshot(subject: Subject) -> None:
+    (peer := subject.create()).start()
+    peer._node.peer.compact().result(WAIT_TIMEOUT_S)
+    assert (subject.directory / "a" / "snap.next").exists()
+
+
 @members
 def test_failed_start_closes(subject: Subject, tmp_path: Path) -> None:
     peer = subject.create()

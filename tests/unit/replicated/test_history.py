@@ -47,6 +47,10 @@ def test_history_of_idle_cluster_expires(log: FileLog) -> None:
     assert [history.retains(index, state(10), 105) for index in (5, 6, 10)] == [False, True, True]
 
 
+def test_entries_before_first_transaction_do_not_expire(log: FileLog) -> None:
+    assert not History(log, ObjectLimits(), 0).wants_snapshot(State(Position(b"", 1, 1)), 2e9)
+
+
 def test_retains_entries_until_later_ones_are_a_full_history(log: FileLog) -> None:
     history = History(log, ObjectLimits(history_size=5000), 0)
     assert [history.retains(3, state(index), 0) for index in (3, 7, 8)] == [True, True, False]

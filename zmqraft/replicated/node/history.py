@@ -44,7 +44,8 @@ class History:
 
     def _is_expired(self, index: int, state: State, wall_seconds: float) -> bool:
         time_us = self._cached[1] if self._cached[0] == index else self._time_from(index, state)
-        return time_us + self._limits.history_ttl * 1e6 <= max(state.store.time_us, wall_seconds * 1e6)
+        # The time is 0 before the first transaction.
+        return 0 < time_us <= max(state.store.time_us, wall_seconds * 1e6) - self._limits.history_ttl * 1e6
 
     def _time_from(self, index: int, state: State) -> int:
         """Return the time of the first entry from ``index`` on that has one."""

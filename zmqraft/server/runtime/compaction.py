@@ -175,6 +175,7 @@ class Compactor:
             self._closed.set()
             jobs = [*self._requests, *([self._job] if self._job is not None else [])]
             self._requests.clear()
+        self._deferred = None  # Its file is closed when it is garbage-collected.
         for job in jobs:
             job.fail(ClosedError(f"peer {self._id} is closed"))
 

@@ -639,6 +639,7 @@ class _PeerThread:
     def close(self) -> None:
         """Fail all pending requests. Call this after `run`."""
         self.compactor.close()
+        self._calls.clear()  # They may hold a snapshot's file.
         self.transfers.close()
         self.local_updates.close(self._peer.error)
         self._sockets.close()
