@@ -129,7 +129,7 @@ OBJECTS = (
     Mutant(
         "objects: a timer stays after it has fired",
         "",
-        changed(Executor, "_run_command", "timer_id is not None", "False"),
+        changed(Executor, "_run_command", "transaction.cancel_timer(timer_id)", "pass"),
     ),
     # User code can only fail its own call.
     Mutant(
