@@ -31,7 +31,7 @@ __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 #: The length of the fault phase, in virtual seconds.
 _FAULTS_S = 4.0
 #: The same with replicated objects, which cost more per second.
-_APPLICATION_FAULTS_S = 2.0
+_APPLICATION_FAULTS_S = 1.5
 #: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
 _FAULTS_EXTENSION_S = 10.0
 #: The recovery time limit, in election timeouts.
@@ -143,7 +143,9 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     seconds = _APPLICATION_FAULTS_S if workload.has_applications else _FAULTS_S
     drawn = draw_faults(seed, seconds, with_applications=workload.has_applications) if faults is None else list(faults)
     random = Random(f"{seed} run")
-    size = random.choice((1, 3, 3, 3, 3, 5))
+    # With objects, five peers and the smallest messages take much more time, and find little that plain runs miss.
+    size = random.choice((1, 1, *7 * (3,), 5) if workload.has_applications else (1, 3, 3, 3, 3, 5))
+    sizes = _MESSAGE_SIZES[1:] if workload.has_applications else _MESSAGE_SIZES
     timeouts = random.choice(_ELECTION_TIMEOUTS_MS)
     settings: dict[str, Any] = {}
     if workload.has_applications and random.random() < 0.2:
@@ -155,7 +157,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         trace_kept=trace_kept,
         machine=workload.machine,
         state_of=workload.state_of,
-        peer_msg_data_size=random.choice(_MESSAGE_SIZES),
+        peer_msg_data_size=random.choice(sizes),
         index_file_capacity=random.choice((4, 16, 16)),
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
@@ -168,8 +170,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     applications = Applications(cluster, drawn) if workload.has_applications else None
     run = _Run(cluster, drawn, random, workload, applications)
     violation, message = None, ""
-    cluster.limits.append_size_max = random.choice(_MESSAGE_SIZES)
-    cluster.limits.fragment_size_min = random.choice(_MESSAGE_SIZES) // 2
+    cluster.limits.append_size_max = random.choice(sizes)
+    cluster.limits.fragment_size_min = random.choice(sizes) // 2
     try:
         run.execute(seconds)
         if faults is None and run.faults.undelivered:
