@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from zmqraft.client.io.driver import Signal
 from zmqraft.errors import (
     AccessDeniedError,
+    DiskFullError,
     LeaseLostError,
     LockTimeoutError,
     RequestTimeoutError,
@@ -226,9 +227,11 @@ class LeaseKeeper:
             try:
                 yield from self._request_lease()
                 break
-            except RequestTimeoutError as error:
+            except (RequestTimeoutError, DiskFullError) as error:
                 self._last_failure, self._may_exist = error, True
-                if not self.terms.timeout:
+                if self.terms.timeout:
+                    yield self._driver.now() + _RETRY_DELAY
+                else:
                     self._fail(error)
             except Exception as error:
                 self._fail(error)

@@ -78,6 +78,7 @@ class InlineLeader:
             self.store = entries.apply(self.store, _TERM, payload)
         self._responses.update((request, (status, value)) for request, status, value in proposal.responses)
         self.executor.committed_cost += proposal.cost
+        self.clock.committed_uptime_us = self.store.uptime_us
 
     def run(self) -> None:
         """Do everything that is due."""

@@ -70,6 +70,7 @@ def test_time_is_monotonic_and_uptime_skips_stalls(steps: list[tuple[int, list[f
         now += milliseconds / 1000
         if read(clock, now, errors) is not None:
             readings.append((now, clock.read("012", now, START + now + (errors[0] or 0)) or (0, 0)))
+            clock.committed_uptime_us = readings[-1][1][1]
     for (before, (time_us, uptime_us)), (after, (next_time_us, next_uptime_us)) in pairwise(readings):
         assert time_us <= next_time_us
         assert next_uptime_us - uptime_us == int(min(after - before, 0.5) * 1e6)

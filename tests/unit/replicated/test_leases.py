@@ -8,18 +8,33 @@ from __future__ import annotations
 import math
 import types
 from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future
 from random import Random
 from typing import Any
 
 import pytest
 
 from zmqraft import AccessDeniedError, ClosedError, LeaseLostError, LockTimeoutError, ObjectLimits, RequestTimeoutError
+from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.node import executor
+from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.member import Route
-from zmqraft.replicated.node.messages import Commands, OpenSession, Operation, Position, Response, Watch, decode_result
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.messages import (
+    CALLS_MAX,
+    Commands,
+    OpenSession,
+    Operation,
+    Position,
+    Response,
+    Status,
+    Watch,
+    decode_result,
+    refusal,
+)
+from zmqraft.replicated.node.requests import Call, CallSession, Kind
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS, Locks
@@ -119,6 +134,7 @@ class Process:
         self.error: BaseException | None = None
         self.is_running = self.can_send = self.can_receive = True
         self.suspended_seconds = 0.0
+        self.sends_one_per_step = False
         self._commands: list[Callable[[float], object]] = []
         self._requests: list[tuple[Operation, Callable[[bytes], None]]] = []
         self._responses: list[tuple[Callable[[bytes], None], bytes]] = []
@@ -176,6 +192,8 @@ class Process:
             operation, reply = self._requests.pop(0)
             if not isinstance(operation, Watch):
                 self._responses.append((reply, Response(*self.cluster.leader.request(operation, WRITER)).encode()))
+                if self.sends_one_per_step:
+                    break
 
 
 @pytest.fixture
@@ -194,6 +212,52 @@ def test_live_lease_survives_outage(cluster: Cluster) -> None:
     cluster.run(3 * TTL)
     assert process.is_held
     assert cluster.has_lease(keeper.id)
+
+
+def test_live_lease_survives_leader_that_cannot_commit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While its disk hangs, the leader receives no renewals, but its executor keeps running."""
+    process, keeper = cluster.holder(LEASE)
+    proposals: list[Proposal] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.leader.executor, "_propose", proposals.append)
+        process.can_send = False
+        cluster.run(10 * TTL)
+    for proposal in proposals:
+        cluster.leader.commit(proposal)
+    process.can_send = True
+    cluster.run(3 * TTL)
+    assert (process.is_held, cluster.has_lease(keeper.id)) == (True, True)
+
+
+def test_renewal_overtakes_backlog_of_slow_commands(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    holder, _ = cluster.holder()
+    # At each step, the leader runs one call of one batch, and sends the others back.
+    holder.sends_one_per_step = True
+    monkeypatch.setattr(executor, "_SLICE_SECONDS", 0)
+    futures = [Future[bytes]() for _ in range(8 * CALLS_MAX)]
+    for future in futures:
+        call = Call(Kind.COMMAND, f"{LOCKS}.dequeue", locks_codec().encode({"lease": 1}), None, math.inf)
+        call.sink = future
+        holder.session.submit(call)
+    cluster.run(0.15 * TTL)
+    # The renewal is due while all batches are in flight.
+    holder.can_receive = False
+    cluster.run(0.15 * TTL)
+    holder.can_receive = True
+    cluster.run(TTL)
+    assert holder.is_held
+    assert 0 < sum(future.done() for future in futures) < CALLS_MAX
+
+
+@pytest.mark.parametrize("timeout", [0, math.inf])
+def test_waits_for_lock_while_disk_is_full(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, timeout: float) -> None:
+    """Otherwise, a full disk would end `run_on_one` in the process that has just lost the lock because of it."""
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.leader, "request", lambda *_: (Status.REFUSED, refusal(DiskFullError("full"))))
+        process = cluster.lock(timeout)
+        cluster.run(TTL)
+    cluster.run(1)
+    assert process.is_held if timeout else isinstance(process.error, DiskFullError)
 
 
 def test_lease_is_held_until_cluster_reports_expiry(cluster: Cluster) -> None:

@@ -3,8 +3,8 @@
 The *cluster time* is `Replicated.now`. It advances with the leader's monotonic clock, and is corrected only as far as
 the wall clocks of a majority agree. So one wrong clock can neither advance nor delay it.
 
-The *uptime* advances only while there is a leader, and ignores wall clocks. It never runs faster than real time, so a
-lease that expires by it lasts at least as long as its holder assumes.
+The *uptime* advances only while there is a leader that can commit, and ignores wall clocks. It never runs faster than
+real time, so a lease that expires by it lasts at least as long as its holder assumes.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ REPORT_INTERVAL: Final = 5.0
 #: The most seconds between two readings that count as uptime. During a longer stall, nobody could renew a lease.
 UPTIME_STEP_MAX: Final = 0.5
 
+#: The most seconds by which the uptime is ahead of the committed one, since nobody can renew a lease while the disk
+#: hangs or is full. It must exceed the interval between entries while there are leases.
+_UPTIME_LEAD_MAX: Final = 1.5
 _REPORT_TTL: Final = 2.5 * REPORT_INTERVAL
 #: A new leader trusts its own clock at once if it is at most this many seconds after the last entry.
 _TOLERANCE: Final = 1.0
@@ -35,6 +38,8 @@ class LeaderClock:
     """
 
     def __init__(self, store: Store, now: float) -> None:
+        #: The uptime of the last committed entry. The owner must keep it current.
+        self.committed_uptime_us = store.uptime_us
         self._time_us, self._uptime_us = store.time_us, store.uptime_us
         self._read_at = self.started_at = now
         self._is_set = False
@@ -77,5 +82,6 @@ class LeaderClock:
             elif now < self.started_at + _WAIT_MAX or not self._time_us:
                 return None
         self._is_set, self._read_at, self._time_us = True, now, time_us
-        self._uptime_us += min(elapsed_us, int(UPTIME_STEP_MAX * 1e6))
+        uptime_us = self._uptime_us + min(elapsed_us, int(UPTIME_STEP_MAX * 1e6))
+        self._uptime_us = min(uptime_us, self.committed_uptime_us + int(_UPTIME_LEAD_MAX * 1e6))
         return self._time_us, self._uptime_us

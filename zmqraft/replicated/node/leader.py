@@ -178,6 +178,7 @@ class Leader:
         if state.position.term != self.term or state is self._state:
             return  # Entries of another term may have replaced those of this leader.
         self._state, applied = state, state.position.log_index
+        self._clock.committed_uptime_us = state.store.uptime_us
         self._watches.on_applied(state)
         while self._appended and self._appended[0][0] <= applied:
             index, executor, proposal = self._appended.popleft()

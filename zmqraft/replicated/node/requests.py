@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import math
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
@@ -71,7 +71,18 @@ class Kind(enum.IntEnum):
 class Call:
     """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
 
-    __slots__ = ("arguments", "awaits_replica", "deadline", "key", "kind", "name", "operation", "reason", "sink")
+    __slots__ = (
+        "arguments",
+        "awaits_replica",
+        "deadline",
+        "is_urgent",
+        "key",
+        "kind",
+        "name",
+        "operation",
+        "reason",
+        "sink",
+    )
 
     sink: Sink
     operation: Callable[[], Operation]
@@ -84,6 +95,8 @@ class Call:
         self.deadline = deadline
         #: Whether the call only completes once local reads include it; see `CallSession.applied`.
         self.awaits_replica = True
+        #: Whether the call overtakes those that wait to be sent.
+        self.is_urgent = False
         #: Why the leader has postponed the call, if it has.
         self.reason: str | None = None
 
@@ -133,8 +146,8 @@ class Task:
             self._is_done = True
             return
         if isinstance(step, Call):
-            step.sink = _TaskSink(self)
-            self._session.submit(step, is_urgent=self._is_urgent)
+            step.sink, step.is_urgent = _TaskSink(self), self._is_urgent
+            self._session.submit(step)
         elif not self._is_done:
             self._session.sleeping[self] = step
 
@@ -254,19 +267,19 @@ class CallSession(ClientSession):
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
-    def submit(self, call: Call, _now: float = 0.0, *, is_urgent: bool = False) -> None:
-        """Queue a call for the next `tick`. An urgent one overtakes the calls that are not sent yet."""
+    def submit(self, call: Call, _now: float = 0.0) -> None:
+        """Queue a call for the next `tick`."""
         if self.closed:
             _fail(call, self.close_error)
             return
         queue = self._queues[call.kind]
-        (queue.appendleft if is_urgent else queue.append)(call)
+        (queue.appendleft if call.is_urgent else queue.append)(call)
         self._has_work = True
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
 
     def spawn(self, routine: Routine[None], *, is_urgent: bool = False) -> Task:
-        """Start a routine in the next `tick`. ``is_urgent`` applies to its calls, as in `submit`."""
+        """Start a routine in the next `tick`. ``is_urgent`` becomes the `Call.is_urgent` of its calls."""
         task = Task(self, routine, is_urgent)
         self.sleeping[task] = -math.inf
         return task
@@ -415,7 +428,7 @@ class CallSession(ClientSession):
                 self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
             else:
                 self._retire(rpc)
-                self._queues[Kind.COMMAND].extendleft(reversed(rpc.calls))
+                _requeue(self._queues[Kind.COMMAND], rpc.calls)
         elif rpc is self._opening:
             if not isinstance(value, bytes):
                 raise RemoteProtocolError("the response does not have a session id")
@@ -443,7 +456,7 @@ class CallSession(ClientSession):
                 self._postponed.append((now + _RETRY_DELAY, call))
             else:
                 outcomes.append((call, result))
-        self._queues[rpc.calls[0].kind].extendleft(reversed(skipped))
+        _requeue(self._queues[rpc.calls[0].kind], skipped)
         self._complete(position, outcomes)
 
     def _complete(self, position: Position, outcomes: list[tuple[Call, Any]]) -> None:
@@ -516,7 +529,7 @@ class CallSession(ClientSession):
                 # The overdue calls are reported as not run, so they must not be sent with the others.
                 self.cancel(rpc)
                 self._retire(rpc)
-                self._queues[rpc.calls[0].kind].extendleft(filter(is_live, reversed(rpc.calls)))
+                _requeue(self._queues[rpc.calls[0].kind], filter(is_live, rpc.calls))
         for call, waiting in overdue:
             _fail(call, _timeout(call, waiting, call.reason or problem))
 
@@ -533,6 +546,14 @@ def _take_batch(queue: deque[Call]) -> list[Call]:
             calls.append(call)
             size += len(call.arguments)
     return calls
+
+
+def _requeue(queue: deque[Call], calls: Iterable[Call]) -> None:
+    """Return calls that were not run to the front of a queue, but behind the urgent ones."""
+    urgent = []
+    while queue and queue[0].is_urgent:
+        urgent.append(queue.popleft())
+    queue.extendleft(reversed([*urgent, *calls]))
 
 
 def _invocations(calls: list[Call]) -> list[tuple[str, bytes | None, bytes]]:
