@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -10,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
+from support.command import assert_fails_in_one_line, free_url, printed, run_command
 from support.local_cluster import wait_for
-from support.process import ZMQRAFT, Process
+from support.process import PYTHON, ZMQRAFT, Process, run_checked
 from zmqraft import Peer
+from zmqraft.cli import supervisor
+from zmqraft.replicated.node import clock
 
 URL = free_url()
 CLUSTER = ("-u", URL, "-k", "s")
@@ -71,6 +74,9 @@ def test_lists_waits_and_forwards_signal(peer: Peer) -> None:
             assert (labels, rows[0]["token"]) == ([("held", holder.pid), ("waiting", waiter.pid)], token)
             assert printed("locks", "list", *CLUSTER, "queue").split()[7:10] == [b"queue", b"held", b"%d" % token]
             assert waiter.stop() == 130
+        # The holder would only notice at its next renewal.
+        assert b"broke the lock" in printed("locks", "break", *CLUSTER, "queue")
+        assert peer.locks()["queue"].holder.is_broken
         holder.send_signal(signal.SIGTERM)
         holder.send("3")
         assert holder.finish() == 3
@@ -80,19 +86,48 @@ def test_lists_waits_and_forwards_signal(peer: Peer) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt its descendants")
 @pytest.mark.parametrize("fault", ["break", "SIGKILL", "SIGSTOP"])
-def test_stops_all_processes_before_next_holder(peer: Peer, fault: str) -> None:
-    with start(fault, STUBBORN, ttl=3) as wrapper:
+def test_stops_all_processes_before_next_holder(peer: Peer, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lease cannot expire until they are gone. The next two tests show that this is before it normally would."""
+    monkeypatch.setattr(clock, "UPTIME_STEP_MAX", 0)
+    with start(fault, STUBBORN, ttl=4) as wrapper:
         pids = [wrapper.readline(), wrapper.readline()]
         assert all(map(is_alive, pids))
         if fault == "break":
-            assert b"broke the lock" in printed("locks", "break", *CLUSTER, fault)
+            assert peer.break_lock(fault)
         else:
             wrapper.send_signal(signal.Signals[fault])
-        with peer.lock(fault, timeout=WAIT_TIMEOUT_S):
-            assert not any(map(is_alive, pids))
+        wait_for(lambda: not peer.locks(fault) or not any(map(is_alive, pids)), "the end of the processes")
+        assert not any(map(is_alive, pids)), "the lock was released first"
+        monkeypatch.undo()
         if fault != "SIGKILL":
             assert wrapper.stop(signal.SIGCONT) == 124
             assert wrapper.has_logged("no longer held")
+            wait_for(lambda: not peer.locks(fault), "the release")
+
+
+def test_tells_supervisor_when_lease_expires(tmp_path: Path) -> None:
+    fake = tmp_path / "supervisor.py"
+    fake.write_text("import os, sys; print(sys.argv[2], os.read(int(sys.argv[1]), 8).hex())")
+    main = f"from zmqraft.cli import supervisor; supervisor.__file__ = {str(fake)!r}; import runpy; "
+    main += "runpy.run_module('zmqraft', run_name='__main__')"
+    started_at = supervisor.boot_time()
+    ttl, message = run_checked(*PYTHON, "-c", main, "lock", *CLUSTER, "--ttl", "600", "fake", "--", "true").split()
+    expires_at, _ = supervisor.MESSAGE.unpack(bytes.fromhex(message) + bytes(8))
+    assert float(ttl) == 600
+    assert started_at <= expires_at - 600 <= supervisor.boot_time()
+
+
+@pytest.mark.parametrize(("remaining", "on_sigterm"), [(0.2, "echo stopped; exit"), (0.1, "")])
+def test_supervisor_signals_ahead_of_expiry(remaining: float, on_sigterm: str) -> None:
+    """A tenth of this ttl is longer than any wait, so a signal that is due later fails the test."""
+    ttl, (reader, writer) = 1e6, os.pipe()
+    script = f"trap '{on_sigterm}' TERM; echo started; while :; do sleep 0.05; done"
+    command = (*PYTHON, "-I", supervisor.__file__, str(reader), str(ttl), "sh", "-c", script)
+    with open(reader, "rb"), open(writer, "wb", 0) as pipe, Process(*command, group=True, pass_fds=[reader]) as process:
+        pipe.write(supervisor.MESSAGE.pack(supervisor.boot_time() + ttl, 0))
+        assert process.readline() == "started"
+        pipe.write(supervisor.MESSAGE.pack(supervisor.boot_time() + remaining * ttl, 0))
+        assert (process.finish(), process.output[1:]) == (124, ["stopped"] if on_sigterm else [])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt its descendants")

@@ -13,15 +13,29 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
+from support.embedded import Cluster
 from support.local_cluster import wait_for
 from support.process import PYTHON, Process
-from zmqraft import Client, ClosedError, LeaseLostError, LockTimeoutError, Observer, Peer, Replicated, command
+from zmqraft import (
+    AccessDeniedError,
+    Client,
+    ClosedError,
+    LeaseLostError,
+    LockTimeoutError,
+    Observer,
+    Peer,
+    Replicated,
+    command,
+)
+from zmqraft.cli.keys import create_key
+from zmqraft.replicated.store.locks import LOCKS, Locks
 
 TTL = 10 * WAIT_TIMEOUT_S
 #: For tests that need a renewal or an expiry.
@@ -163,6 +177,34 @@ def test_holder_and_waiter_survive_leader_change(tmp_path: Path) -> None:
             members[[*filter(None, leaders)][-1]].close()
             assert client.locks()["job"].holder.token == first.token
         assert waiting.result(WAIT_TIMEOUT_S).token > first.token
+
+
+def test_keys_protect_locks(tmp_path: Path) -> None:
+    with Cluster(tmp_path, "ab", has_keys=True) as cluster:
+        for key, role in (("other", "writer"), ("admin", "admin")):
+            create_key(tmp_path / "keys" / key, role)
+        cluster.start(list)
+        reader, writer, other, admin = map(cluster.client, ("reader", "writer", "other", "admin"))
+        with pytest.raises(AccessDeniedError), reader.lock("job"):
+            pass
+        with pytest.raises(AccessDeniedError), reader.lease():
+            pass
+        with writer.lock("job", ttl=TTL) as lock:
+            for attacker in (reader.options(object=LOCKS), other.options(object=LOCKS)):
+                for call in ((Locks.release, lock.id), (Locks.renew, lock.id), (Locks.grant, lock.id, 0.1)):
+                    with pytest.raises(AccessDeniedError):
+                        attacker.apply(*call)
+                with pytest.raises(AccessDeniedError):
+                    attacker.break_lock("job")
+            other.options(object=LOCKS).apply(Locks.dequeue, lock.id)
+            holder = reader.locks()["job"].holder
+            assert (holder.token, holder.key_name, holder.is_broken) == (lock.token, "writer", False)
+            assert admin.break_lock("job") == replace(holder, is_broken=True)
+        # A member's key is the same whether its call goes to itself or over the network.
+        cluster.elect("a")
+        with cluster.peers["a"].lock("a", ttl=TTL), cluster.peers["b"].lock("b", ttl=TTL):
+            cluster.elect("b")
+        assert reader.locks() == {}
 
 
 def test_blocking_holder_learns_of_close(peers: Peers, name: str) -> None:
