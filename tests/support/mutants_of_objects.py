@@ -148,7 +148,7 @@ OBJECTS = (
     Mutant(
         "objects: old code drops the fields that it lacks",
         "",
-        changed(Scope, "encode", "None if self._is_upgrade else self._unknown", "None"),
+        changed(Scope, "encode", "self._unknown", "None"),
     ),
     RareMutant(
         "objects: leadership moves to any member that has the command",

@@ -466,6 +466,30 @@ def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
     assert module.unknown_fields(renamed(owner="ada")) == {}
 
 
+@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is_upgrade: bool) -> None:
+    versions = Versions(module, kind)
+    scope = versions.old.scope(is_upgrade=is_upgrade)
+    (read,), (passed,) = scope.decode(versions.record), scope.decode(versions.record)
+    module.unknown_fields(passed)
+    record = scope.encode([read, passed], versions.record)
+    scope.finish()
+    assert [hold.color for hold in versions.new.decode(record)] == [Color.RED, [] if is_upgrade else Color.RED]
+
+
+@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
+def test_upgrade_replaces_instance_only_after_unknown_fields(module: Any, kind: str) -> None:
+    versions = Versions(module, kind)
+    scope = versions.old.scope(is_upgrade=True)
+    (hold,) = scope.decode(versions.record)
+    scope.encode([versions.Old(user="bob")], versions.record)
+    with pytest.raises(ValueError, match=r"would drop the stored field 'color' of a Hold.*unknown_fields\(\)"):
+        scope.finish()
+    module.unknown_fields(hold)
+    scope.finish()
+
+
 def test_upgrade_writes_defaults(module: Any) -> None:
     versions = Versions(module, "dataclass")
     scope, record = versions.new.scope(is_upgrade=True), versions.old.encode(versions.Old("ada"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 from collections import deque
 from collections.abc import Callable
@@ -216,6 +217,28 @@ def test_upgrade_renames_attribute_and_field() -> None:
     assert [*code.holds.items()] == [(2, new("ada")), (1, new("bob"))]
     assert "App.seats" not in store.spaces
     assert b"user" not in b"".join(data for _, data in store.space("App.holds").items())
+
+
+def test_forgotten_rename_keeps_field_and_reports_it() -> None:
+    old, new = hold("id"), hold(("paid", bool, False), ("idle", str, "Hold\nid"))
+    store = stored(old, seats=Table({1: old(7)}))
+    for version in (2, 3):
+        code = app(version, lambda self, _: setattr(self.seats[1], "paid", True), seats=Table())
+        store = Leader(code, store, types=[new]).store
+        assert code.seats == {1: new(paid=True)}
+        assert orphans(app(version, seats=Table()), store, new) == ["field Hold.id in App"]
+    code = app(4, lambda self, _: setattr(self, "found", unknown_fields(self.seats[1])), seats=Table(), found={})
+    store = Leader(code, store, types=[new]).store
+    assert code.found == {"id": 7}
+    assert orphans(app(4, seats=Table(), found={}), store, new) == []
+
+
+def test_reports_classes_and_members_that_upgrade_has_left() -> None:
+    gone, unused = make_dataclass("Gone", []), make_dataclass("Go", [])
+    old: Any = enum.Enum("Color", "RED DARK_RED")  # type: ignore[misc]
+    new: Any = enum.Enum("Color", "BLUE")  # type: ignore[misc]
+    store = Leader(app(2, data=[]), stored(gone, unused, old, data=[gone(), old.DARK_RED]), types=[new]).store
+    assert sorted(orphans(app(2, data=[]), store, new)) == ["class Gone in App", "field Color.DARK_RED in App"]
 
 
 def test_upgrade_changes_kinds_of_attributes() -> None:

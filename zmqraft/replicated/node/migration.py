@@ -16,6 +16,7 @@ import msgpack
 
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec import stored_names
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store, within
 from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, Schema, age_of, read_schema
@@ -72,11 +73,17 @@ def _new_volatile_fields(definition: Definition, schema: Schema | None) -> dict[
 
 
 def _merged(definition: Definition, schema: Schema | None, omitted: Mapping[str, Collection[str]]) -> Schema:
-    versions, attributes, fields = schema or Schema({}, [], {})
+    versions, attributes, fields, former_fields = schema or Schema({}, [], {}, {})
     fields = dict(fields)
     for name, names in definition.codec.fields.items():
         fields[name] = sorted({*fields.get(name, ()), *names} - {*omitted.get(name, ())})
-    return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields)
+    return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields, former_fields)
+
+
+def _all_fields(schema: Schema) -> dict[str, list[str]]:
+    """Return the fields and enum members that any code has ever had, by class name."""
+    current, former = schema.fields, schema.former_fields
+    return {name: sorted({*current.get(name, ()), *former.get(name, ())}) for name in former | current}
 
 
 def _write_schema(transaction: Transaction, name: str, schema: Schema) -> None:
@@ -108,7 +115,8 @@ def _upgrade(definition: Definition, omitted: Mapping[str, Collection[str]], tra
         if version > schema.versions[path]:
             transaction.draft(path).upgrade(schema.versions[path])
     attributes = [path for path in schema.attributes if _record_of(transaction.spaces, path) is not None]
-    _write_schema(transaction, definition.name, _merged(definition, Schema({}, attributes, {}), omitted))
+    schema = Schema({}, attributes, {}, _all_fields(schema))
+    _write_schema(transaction, definition.name, _merged(definition, schema, omitted))
 
 
 def _record_of(spaces: Mapping[str, Space], attribute: str) -> bytes | None:
@@ -177,15 +185,20 @@ def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> lis
             # Only plain values and collections can stand in for each other.
             if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
                 found.append(f"{_KINDS.get(old, 'plain value')} {path}")
-        for class_name, fields in schema.fields.items():
+        for class_name, fields in _all_fields(schema).items():
             known = definition.codec.fields.get(class_name)
             for field in [""] if known is None else sorted({*fields} - {*known}):
                 # The schema lists every class that the code could store, but only stored ones matter.
-                if _is_stored(store, name, class_name.encode(), field.encode()):
+                if _is_stored(store, name, class_name, field):
                     found.append(f"field {class_name}.{field} in {name}" if field else f"class {class_name} in {name}")
     return found
 
 
-def _is_stored(store: Store, root: str, class_name: bytes, field: bytes) -> bool:
+def _is_stored(store: Store, root: str, class_name: str, field: str) -> bool:
+    """Return whether an object contains an instance of a class, with a field or enum member unless that is empty."""
     spaces = (space for name, space in store.spaces.items() if within(name, root))
-    return any(class_name in data and field in data for space in spaces for _, data in space.items())
+    # Parsing is slow, so it only confirms the records that contain both names.
+    class_bytes, field_bytes = class_name.encode(), field.encode()
+    records = (data for space in spaces for _, data in space.items() if class_bytes in data and field_bytes in data)
+    found = (stored_names(data, class_name) for data in records if data not in MARKERS)
+    return any(names is not None and (not field or field in names) for names in found)

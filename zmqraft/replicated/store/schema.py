@@ -55,6 +55,8 @@ class Schema(NamedTuple):
     attributes: list[str]
     #: By class name, the fields and enum members that any code has had since the last upgrade.
     fields: dict[str, list[str]]
+    #: Likewise, those from before the last upgrade. Values that it has left alone may still have them.
+    former_fields: dict[str, list[str]]
 
 
 def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:

@@ -20,12 +20,12 @@ from zmqraft.replicated.store.codec.discovery import find_classes
 from zmqraft.replicated.store.codec.display import render
 from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
 from zmqraft.replicated.store.codec.kinds import RefusedError
-from zmqraft.replicated.store.codec.layout import MODEL_STATE, Cursor
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, MODEL_STATE, OBJECT, SEPARATOR, Cursor, Node
 from zmqraft.replicated.store.codec.packing import pack, unpack
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape
 
-__all__ = ["Codec", "Scope", "inspect", "unknown_fields"]
+__all__ = ["Codec", "Scope", "inspect", "stored_names", "unknown_fields"]
 
 #: By the id of their instance. An entry keeps its instance alive, and lives as long as its scope.
 _unknown_fields: WeakValueDictionary[int, UnknownFields] = WeakValueDictionary()
@@ -135,7 +135,8 @@ class Codec:
 class Scope:
     """Tracks aliases and unknown fields during one transaction. Not thread-safe.
 
-    In an upgrade, missing required fields are left unset, defaults are written, and unknown fields are dropped.
+    In an upgrade, missing required fields are left unset, defaults are written, and an instance that is passed to
+    `unknown_fields` loses those fields.
     """
 
     __slots__ = (
@@ -184,7 +185,7 @@ class Scope:
             ValueError: Likewise, or a mutable value was already encoded in this scope.
         """
         try:
-            new = pack(value, self._registry, self._seen, None if self._is_upgrade else self._unknown)
+            new = pack(value, self._registry, self._seen, self._unknown)
         except RefusedError as error:
             raise self._registry.explain(error, value) from None
         if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
@@ -206,11 +207,11 @@ class Scope:
         Raises:
             ValueError: Unknown fields would be lost, as after `dataclasses.replace`.
         """
-        if not self._unknown or self._is_upgrade:
+        if not self._unknown:
             return
         lost: dict[type, set[str]] = {}
         for unknown in self._unknown.values():
-            if not unknown.is_kept:
+            if not unknown.is_kept and not unknown.is_dropped:
                 lost.setdefault(unknown.shape.cls, set()).update(unknown.fields)
         if not lost:
             return
@@ -227,16 +228,17 @@ class Scope:
                     raise ValueError(
                         f"this would drop the stored field {shown(min(names))} of a {type(value).__name__}, which this "
                         "version of the code does not have; modify the instance in place instead of replacing it, "
-                        "update the code, or remove the field in upgrade()"
+                        "update the code, or pass the old instance to unknown_fields() in upgrade() to drop the field"
                     )
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
         stored = dict(zip(names, parts, strict=True))
-        value = self._codec._build(shape, stored, is_upgrade=self._is_upgrade, keeps_unknown=not self._is_upgrade)
+        value = self._codec._build(shape, stored, is_upgrade=self._is_upgrade, keeps_unknown=True)
         self._has_adapted = not self._is_upgrade
         self._has_volatile |= not shape.volatile_names <= stored.keys()
         if unknown := {name: stored[name] for name in names if name not in shape.defaults and name != MODEL_STATE}:
-            self._unknown[id(value)] = _unknown_fields[id(value)] = UnknownFields(shape, value, unknown, self.decode)
+            fields = UnknownFields(shape, value, unknown, self.decode, self._is_upgrade)
+            self._unknown[id(value)] = _unknown_fields[id(value)] = fields
         return value
 
     def _is_equivalent(self, old: bytes, new: bytes) -> bool:
@@ -249,9 +251,10 @@ class Scope:
 
 
 def unknown_fields(value: object) -> dict[str, Any]:
-    """Return the stored fields of an instance that its class no longer has.
+    """Return the stored fields of an instance that its class no longer has. In ``upgrade()``, also drop them.
 
-    Use this in ``upgrade()`` to rename a field::
+    This is the only way to remove stored fields from an instance. All of them are dropped when the upgrade commits, so
+    assign those that you need to other fields. To rename a field::
 
         for hold in self.seats.values():
             hold.owner = unknown_fields(hold)["user"]
@@ -266,6 +269,8 @@ def unknown_fields(value: object) -> dict[str, Any]:
     unknown = _unknown_fields.get(id(value))
     if unknown is None:
         return {}
+    if unknown.is_droppable:
+        unknown.drop()
     fields = {}
     for name, data in unknown.fields.items():
         try:
@@ -283,13 +288,38 @@ def inspect(data: bytes) -> Any:
     Raises:
         DecodeError: The data is malformed.
     """
+    return render(_parse(data))
+
+
+def stored_names(data: bytes, class_name: str) -> set[str] | None:
+    """Return the fields or enum members that the instances of a class have in a value, or None if it contains none.
+
+    Raises:
+        DecodeError: The data is malformed.
+    """
+    found: list[list[str]] = []
+    pending = [_parse(data)]
+    while pending:
+        if type(node := pending.pop()) is not Node:
+            continue
+        pending += node.children
+        if node.tag == OBJECT:
+            name, *names = node.children[0].split(SEPARATOR)
+            if name == class_name:
+                found.append(names)
+            elif name == ENUM_PREFIX + class_name:
+                found.append([part for part in node.children[1:] if type(part) is str])
+    return {name for names in found for name in names} if found else None
+
+
+def _parse(data: bytes) -> Any:
     try:
         cursor = Cursor(data)
         node = cursor.parse()
         cursor.finish()
     except ValueError as error:
         raise _decode_error(error) from error
-    return render(node)
+    return node
 
 
 def _decode_error(error: Exception) -> DecodeError:

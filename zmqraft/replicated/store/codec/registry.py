@@ -28,18 +28,31 @@ class UnknownFields:
     """The stored fields of one instance that its class does not have, still encoded.
 
     Attributes:
+        is_droppable: Whether an upgrade has read the instance.
+        is_dropped: Whether the instance is encoded without them.
         is_kept: Whether they were encoded again.
     """
 
-    def __init__(self, shape: Shape, value: Any, fields: dict[str, bytes], decode: Callable[[bytes], Any]) -> None:
+    def __init__(
+        self, shape: Shape, value: Any, fields: dict[str, bytes], decode: Callable[[bytes], Any], is_droppable: bool
+    ) -> None:
         self.shape = shape
         self.value = value
         self.fields = fields
         self.decode = decode
-        self.is_kept = False
+        self.is_droppable = is_droppable
+        self.is_dropped = self.is_kept = False
+
+    def drop(self) -> None:
+        """Leave the fields out when the instance is encoded."""
+        self.is_dropped = True
+        if isinstance(self.shape, ModelShape):
+            self.value.__pydantic_fields_set__.difference_update(self.fields)
 
     def split(self, depth: int) -> tuple[str, Sequence[Any], Sequence[bytes]]:
         """Return the header, the known parts and the encoded parts, which may have ``depth`` levels."""
+        if self.is_dropped:
+            return self.shape.header, list(self.shape.split(self.value)), []
         for data in self.fields.values():
             Cursor(data).parse(depth)
         parts = list(self.shape.split(self.value))
