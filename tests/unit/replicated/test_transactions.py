@@ -211,12 +211,46 @@ def test_undecodable_value_fails_only_its_readers() -> None:
         ({"items": Table()}, "Bad.items is a class attribute"),
         ({"__slots__": ("total",)}, "slots would not be replicated"),
         ({"total": functools.cached_property(len)}, "use @property"),
+        ({"total": functools.cache(lambda self: 0)}, "Bad.total would return stale results"),
+        ({"total": property(functools.lru_cache(maxsize=1)(lambda self: 0))}, "stale results"),
+        ({"total": query(functools.cache(lambda self: 0))}, "stale results"),  # type: ignore[type-var]
+        ({"__getattr__": lambda self, name: self.data[name]}, "Bad.__getattr__ is not supported.*@property"),
+        ({"__getattribute__": lambda self, name: 0}, "Bad.__getattribute__ is not supported"),
+        ({"__setattr__": lambda self, name, value: None}, "Bad.__setattr__ is not supported"),
+        ({"__delattr__": lambda self, name: None}, "Bad.__delattr__ is not supported"),
         ({"version": "2"}, "must be an integer"),
     ],
 )
 def test_rejects_state_that_would_not_be_replicated(namespace: dict[str, Any], message: str) -> None:
     with pytest.raises(TypeError, match=message):
         type("Bad", (Replicated,), namespace)
+
+
+def test_static_method_may_have_a_cache() -> None:
+    assert type("Good", (Replicated,), {"size": staticmethod(functools.cache(len))})().size("ab") == 2
+
+
+def test_calls_methods_through_base_class() -> None:
+    class Base(Inner):
+        @query
+        def times(self, factor: int) -> int:
+            return self.total * factor
+
+    class Derived(Base):
+        @command
+        def add(self) -> None:
+            Base.add(self)
+            self.total += Base.times(self, factor=10)
+
+    (plain := Derived()).add()
+    Leader(view := Derived()).apply(view.add)
+    assert (plain.total, view.total, Base.times(view, 2)) == (11, 11, 22)
+    with pytest.raises(RuntimeError, match="apply"):
+        Base.add(view)
+    with pytest.raises(TypeError, match=r"Base\.times\(\) needs an instance .* not 2"):
+        Base.times(2, 2)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="is not a method"):
+        command(Base.add)
 
 
 def test_rejects_timer_from_before_the_start() -> None:

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cached_property, wraps
-from types import MethodType
+from functools import cache, cached_property, wraps
+from types import FunctionType, MethodType, WrapperDescriptorType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 _P = ParamSpec("_P")
@@ -23,6 +23,8 @@ _R = TypeVar("_R", covariant=True)
 _S = TypeVar("_S", bound="Replicated")
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_ATTRIBUTE_HOOKS: Final = ("__getattr__", "__getattribute__", "__setattr__", "__delattr__")
+_CACHED_FUNCTION: Final = type(cache(len))
 
 
 class Source(Protocol):
@@ -134,6 +136,9 @@ class Replicated(_HasDict):
     Commands run one at a time on the leader, all or nothing, and the log records their effects. So editing a command
     never changes committed data. Outside a command, the attributes are a local, read-only view of the committed state.
     Each read returns an immutable value, so read the attribute again to see later changes.
+
+    Defining a subclass raises TypeError if it has a mutable class attribute, slots, a cached method or property, or an
+    attribute hook such as ``__getattr__`` or ``__setattr__``.
 
     Attributes:
         version: The schema version. Raise it, and implement `upgrade`, to migrate the stored data. On an object that
@@ -264,7 +269,8 @@ class Replicated(_HasDict):
         """Migrate the stored data to the `version` of this class.
 
         This commits once, as a transaction, when all members have the new code. New attributes already have their
-        initial values, and removed ones can still be read and deleted. If it raises, nothing changes.
+        initial values, and removed ones can still be read and deleted. A value keeps the stored fields that its class
+        no longer has, unless it is passed to `unknown_fields`. If this raises, nothing changes.
 
         Args:
             old_version: The version of the stored data.
@@ -297,12 +303,29 @@ def _check_class_attribute(label: str, name: str, value: object) -> None:
         raise TypeError(f"{label} is not supported, because slots would not be replicated; remove it")
     if isinstance(value, cached_property):
         raise TypeError(f"{label} would change the state when it is read; use @property")
+    if name in _ATTRIBUTE_HOOKS and not isinstance(value, WrapperDescriptorType):
+        raise TypeError(
+            f"{label} is not supported, because Replicated needs it to load and protect the state; use @property or an "
+            "ordinary method"
+        )
+    if _is_cached(value):
+        raise TypeError(
+            f"{label} would return stale results after the state changes; remove the cache, or cache a @staticmethod "
+            "that takes the values as arguments"
+        )
     is_mutable = isinstance(value, (list, dict, set, deque)) or hasattr(type(value), "__zmqraft_not_a_value__")
     if is_mutable and not name.startswith("__") and not name.isupper():
         raise TypeError(
             f"{label} is a class attribute, so it is not replicated; assign it in __init__, or write its name in upper "
             "case if it is a constant"
         )
+
+
+def _is_cached(value: object) -> bool:
+    """Return whether a method or property has a `functools.lru_cache`, possibly below other decorators."""
+    while isinstance(value, property | FunctionType | Method):
+        value = value.fget if isinstance(value, property) else getattr(value, "__wrapped__", None)
+    return isinstance(value, _CACHED_FUNCTION)
 
 
 def _add_timer(
@@ -326,7 +349,7 @@ class Method:
 
     def __init__(self, function: Any) -> None:
         kind = type(self).__name__.lower()
-        if not callable(function) or isinstance(function, staticmethod):
+        if not callable(function) or isinstance(function, staticmethod | _ClassMethod):
             raise TypeError(f"{function!r} is not a method; write @{kind} directly above its `def`")
         checks = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(check(function) for check in checks):
@@ -406,24 +429,33 @@ class BoundCommand(Generic[_P, _R]):
         return cast(_R, self.method.function(self.target, *args, **kwargs))
 
 
-class _ClassMethod:
+class _ClassMethod(Generic[_P, _R]):
     __slots__ = ("method", "owner")
 
-    def __init__(self, method: Method, owner: type[Replicated]) -> None:
+    def __init__(self, method: Command[Any, _P, _R] | Query[Any, _P, _R], owner: type[Replicated]) -> None:
         self.method = method
         self.owner: type[Any] = owner
 
     def __repr__(self) -> str:
         return f"<{type(self.method).__name__.lower()} {self.owner.__name__}.{self.method.name} of the class>"
 
+    def __call__(self, instance: Replicated, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Call the method on an instance, as in ``Base.add(self, 1)``, the explicit form of ``super()``."""
+        if not isinstance(instance, Replicated):
+            raise TypeError(
+                f"{self.owner.__name__}.{self.method.name}() needs an instance before its arguments, not {instance!r}; "
+                "to call it remotely, pass it to Client.apply() or Client.query()"
+            )
+        return self.method.__get__(instance)(*args, **kwargs)
 
-class ClassCommand(_ClassMethod, Generic[_P, _R]):
+
+class ClassCommand(_ClassMethod[_P, _R]):
     """A command of a class, such as ``Counter.add``, for `Client.apply`."""
 
     __slots__ = ()
 
 
-class ClassQuery(_ClassMethod, Generic[_P, _R]):
+class ClassQuery(_ClassMethod[_P, _R]):
     """A query of a class, such as ``Counter.top``, for `Client.query`."""
 
     __slots__ = ()
