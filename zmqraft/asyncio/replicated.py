@@ -121,6 +121,8 @@ class Peer(PeerBase, _AsyncCaller):
             all connections.
         bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
         pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
+        www: The ``http://host:port`` on which to serve health checks, metrics and the dashboard. Requires the extra
+            ``monitor``.
         plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``.

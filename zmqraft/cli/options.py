@@ -16,7 +16,14 @@ from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
 from zmqraft.protocol.request_id import request_id_from_text
 from zmqraft.protocol.url import parse_url, split_key
-from zmqraft.server.config.loading import NAMESPACE_DEFAULT, load_for_clients, load_settings
+from zmqraft.server.config.loading import (
+    NAMESPACE_DEFAULT,
+    env_for_clients,
+    load_for_clients,
+    load_settings,
+    settings_from_env,
+    with_env_defaults,
+)
 from zmqraft.server.config.settings import PeerAddress
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
@@ -129,11 +136,16 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **arguments: Any,
     ) -> Any:
-        if config is None and not urls and (found := find_config_file(Path())):
-            config = str(_check_owner(found))
-        peers, file_secret, file_keys = (
-            load_for_clients(config, namespace=namespace) if config is not None else ((), b"", None)
-        )
+        if config is None and not urls and os.environ.get("ZMQRAFT_PEERS"):
+            peers, file_secret, file_keys = env_for_clients()
+            if keys == os.environ.get("ZMQRAFT_KEYS"):
+                keys = file_keys  # The variable may name a directory.
+        else:
+            if config is None and not urls and (found := find_config_file(Path())):
+                config = str(_check_owner(found))
+            peers, file_secret, file_keys = (
+                load_for_clients(config, namespace=namespace) if config is not None else ((), b"", None)
+            )
         cluster = ClusterAddress(
             tuple(map(_parse_url, urls)) or tuple(peer.url for peer in peers) or (_URL_DEFAULT,),
             file_secret if secret is None else os.fsencode(secret),
@@ -201,11 +213,13 @@ def peer_options(command: Callable[..., Any]) -> Callable[..., Any]:
         **arguments: Any,
     ) -> Any:
         configure_logging(log_level, log_format)
+        overrides = with_env_defaults(id=peer_id, bind=bind, pub=pub, www=www)
+        if config is None and os.environ.get("ZMQRAFT_PEERS"):
+            return command(settings_from_env(**overrides), **arguments)
         path = find_config_file(Path()) if config is None else Path(config)
         if path is None:
             raise ConfigurationError("no configuration file: pass one with -c, or create one with zmqraft init")
-        settings = load_settings(path, namespace=namespace, id=peer_id, bind=bind, pub=pub, www=www)
-        return command(settings, **arguments)
+        return command(load_settings(path, namespace=namespace, **overrides), **arguments)
 
     return with_settings
 

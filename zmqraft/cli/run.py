@@ -12,6 +12,7 @@ import queue
 import shlex
 import signal
 import socket
+import sys
 import threading
 import types
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +23,7 @@ import click
 
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
-from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
+from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.server.config.settings import Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 
@@ -48,8 +49,9 @@ www_option = click.option("-w", "--www", metavar="URL", help="Serve the dashboar
     metavar="CLASS",
     help="Host a replicated object, given as MODULE:CLASS or FILE.py:CLASS. Can be repeated.",
 )
+@click.option("--app-dir", default=".", metavar="DIR", help="Look for MODULE here first.  [default: .]")
 @peer_options
-def run(settings: Settings, class_names: tuple[str, ...]) -> int:
+def run(settings: Settings, class_names: tuple[str, ...], app_dir: str) -> int:
     """Run a peer until it receives SIGTERM or SIGINT.
 
     ID and the options override the configuration file. The peer prints its URL once it is ready. If its log has corrupt
@@ -60,6 +62,7 @@ def run(settings: Settings, class_names: tuple[str, ...]) -> int:
     from zmqraft.replicated import Replicated
     from zmqraft.server.runtime.offline import load_class
 
+    sys.path.insert(0, os.path.abspath(app_dir))
     classes = [load_class(name, Replicated) for name in class_names]
     return run_peer(settings, lambda: [cls() for cls in classes])
 
@@ -70,28 +73,14 @@ def run_peer(settings: Settings, make_objects: Callable[[], Sequence[Replicated]
     The peer restarts from its on-disk state in two cases: to repair a corrupt log entry, and when a full disk has free
     space again.
     """
+    from zmqraft.server.runtime.builder import web_monitor
+
     supervisor = _Supervisor(settings, make_objects)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, supervisor.stop)
     # Health checks must also respond while the peer is starting or waiting for disk space.
-    with _web_monitor(settings, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
+    with web_monitor(settings, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
         return _run_until_stopped(supervisor, settings)
-
-
-def _web_monitor(
-    settings: Settings, get_peer: Callable[[], ZmqRaft | Node | None]
-) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that serves the web monitor, if it is enabled."""
-    if not settings.webmonitor.enable:
-        return contextlib.nullcontext()
-    try:
-        from zmqraft.monitor.server import serving
-    except ModuleNotFoundError as error:
-        raise ConfigurationError(
-            f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or remove www and "
-            "webmonitor.enable from the settings"
-        ) from error
-    return serving(settings.webmonitor, get_peer)
 
 
 def _notify_systemd(message: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The built-in HTTP server for the web monitor, used by ``zmqraft run --www``."""
+"""The built-in HTTP server for the web monitor, used by ``zmqraft run --www`` and by embedded peers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import logging
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 
 import uvicorn
@@ -16,6 +17,7 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
 from zmqraft.monitor.source import AnyPeer
 from zmqraft.server.config.settings import WebMonitorSettings
+from zmqraft.storage.fs.file_system import call_after_fork
 
 __all__ = ["serving"]
 
@@ -25,6 +27,25 @@ logger = logging.getLogger(__name__)
 _CLOSE_TIMEOUT = 1
 #: Maximum number of HTTP connections. The peer needs the remaining file descriptors.
 _CONNECTIONS_MAX = 128
+_THREAD_NAME = "zmqraft web monitor"
+
+_listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    """Close the listeners in a forked child, which would otherwise hold their ports after the parent exits."""
+    for listener in _listeners:
+        listener.close()
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    return record.threadName != _THREAD_NAME or record.levelno >= logging.WARNING
+
+
+call_after_fork(_close_inherited)
+# uvicorn's own options for this are global, and would also silence an application that runs in uvicorn.
+logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
+logging.getLogger("uvicorn.access").addFilter(_is_worth_logging)
 
 
 def _limited_protocol() -> type[asyncio.Protocol]:
@@ -66,13 +87,12 @@ def serving(settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]
         raise bind.error("cert", reason)
     config = uvicorn.Config(
         make_app(get_peer),
+        loop="asyncio",
         lifespan="off",
         http=_limited_protocol(),
         backlog=_CONNECTIONS_MAX,
         ws="none",
         log_config=None,
-        log_level="warning",
-        access_log=False,
         timeout_graceful_shutdown=_CLOSE_TIMEOUT,
         ssl_certfile=bind.cert if has_tls else None,
         ssl_keyfile=bind.key if has_tls else None,
@@ -86,8 +106,9 @@ def serving(settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]
             f"the web monitor cannot use {host}:{port}: {error.strerror or error}; if the peer cannot bind its public "
             "address, set webmonitor.bind"
         ) from error
+    _listeners.add(listener)
     server = uvicorn.Server(config)
-    thread = threading.Thread(target=server.run, args=([listener],), name="zmqraft web monitor", daemon=True)
+    thread = threading.Thread(target=server.run, args=([listener],), name=_THREAD_NAME, daemon=True)
     thread.start()
     logger.info("the web monitor is at %s", settings.url)
     try:

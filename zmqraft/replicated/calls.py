@@ -27,6 +27,7 @@ from zmqraft.replicated.node.requests import Call, CallSession, Kind
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.transaction import SIZE_MAX
+from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.runtime.local_updates import PrivateContext
 
 #: The default time limit of a call, in seconds.
@@ -45,6 +46,14 @@ def client_options(secret: bytes | str | None, keys: str | Path | None) -> Clien
     if secret is None and keys is None:
         raise TypeError("pass keys (the path of a key file; see `zmqraft keys new --help`) or a secret")
     return ClientOptions(secret=b"" if secret is None else secret, keys=keys, context=PrivateContext.instance())
+
+
+def client_arguments(
+    loaded: tuple[Iterable[PeerAddress], bytes, str | None], keys: str | Path | None = None
+) -> dict[str, Any]:
+    """Turn the result of `load_for_clients` into arguments of `Client` and `Observer`. ``keys`` overrides it."""
+    peers, secret, default_keys = loaded
+    return {"peers": {peer.id: peer.url for peer in peers}, "secret": secret, "keys": keys or default_keys}
 
 
 def value_types(types: object) -> list[type]:

@@ -11,7 +11,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import run
-from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, Tracer, client_options, value_types
+from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, Tracer, client_arguments, client_options, value_types
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession, Kind
@@ -19,6 +19,7 @@ from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
+from zmqraft.server.config.loading import NAMESPACE_DEFAULT, env_for_clients, load_for_clients
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -45,6 +46,49 @@ class ClientBase(CallerBase):
         self._methods: dict[tuple[type, Method], tuple[str, Codec]] = {}
         self._channel = Channel(CallSession(parse_urls(peers, options), options.secret_bytes))
         self._channel.driver = self._start_driver(self._channel.session, options)
+
+    @classmethod
+    def from_config(
+        cls,
+        path: str | Path,
+        *,
+        keys: str | Path | None = None,
+        namespace: str = NAMESPACE_DEFAULT,
+        types: Iterable[type] = (),
+        timeout: float | None = TIMEOUT,
+    ) -> Self:
+        """Create a client from the configuration file of the cluster.
+
+        Args:
+            path: A YAML, JSON, HJSON or TOML file, such as the one that ``zmqraft init`` writes.
+            keys: The path of this process's own key file. The default is that of the ``zmqraft`` command: ``admin``
+                in the key directory, or else the key of a local peer.
+            namespace: The top-level key that contains the settings.
+            types: As for the constructor.
+            timeout: As for the constructor.
+
+        Returns:
+            A client that connects in the background.
+
+        Raises:
+            ConfigurationError: The file is unreadable or invalid, or its parser is not installed.
+        """
+        return cls(**client_arguments(load_for_clients(path, namespace=namespace), keys), types=types, timeout=timeout)
+
+    @classmethod
+    def from_env(cls, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT) -> Self:
+        """Create a client from environment variables. The arguments are those of the constructor.
+
+        Set ``ZMQRAFT_PEERS`` (``a=host:port,b=host:port,...``), and ``ZMQRAFT_KEYS`` or ``ZMQRAFT_SECRET``. Or set
+        ``ZMQRAFT_CONFIG``, the path of a file for `from_config`, whose credentials those two variables override.
+
+        Returns:
+            A client that connects in the background.
+
+        Raises:
+            ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
+        """
+        return cls(**client_arguments(env_for_clients()), types=types, timeout=timeout)
 
     @abstractmethod
     def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:

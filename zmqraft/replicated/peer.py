@@ -20,7 +20,7 @@ from zmqraft.client.io.io_thread import IoThread, check_process
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
-from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, client_options, value_types
+from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, client_arguments, client_options, value_types
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route
@@ -35,8 +35,23 @@ from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, 
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
-from zmqraft.server.config.settings import BroadcastSettings, CompactSettings, DataSettings, PeerAddress, Settings
-from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.config.loading import (
+    NAMESPACE_DEFAULT,
+    env_for_clients,
+    load_for_clients,
+    load_settings,
+    settings_from_env,
+    with_env_defaults,
+)
+from zmqraft.server.config.settings import (
+    BroadcastSettings,
+    CompactSettings,
+    DataSettings,
+    PeerAddress,
+    Settings,
+    WebMonitorSettings,
+)
+from zmqraft.server.runtime.builder import build_peer, web_monitor
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
 
@@ -72,12 +87,27 @@ def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
     return Catalog(by_name | {LOCKS: Locks()}, value_types(types))
 
 
-def _member_config(settings: Settings, limits: ObjectLimits | None) -> NodeConfig:
-    def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
-        return build_peer(settings, state_machine=lambda _: member, stopped=stopped)
+def _member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:
+    """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
+    compact = settings.data.compact
+    if compact.keep_files is None:
+        # The log is compacted even without settings, so old files must not stay forever.
+        settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
 
+    def monitor() -> contextlib.AbstractContextManager[object] | None:
+        return web_monitor(settings, lambda: node) if serves_monitor else None
+
+    def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
+        # Of several workers, the one that holds the data directory also holds the monitor's port.
+        return build_peer(settings, state_machine=lambda _: member, stopped=stopped, while_locked=monitor())
+
+    monitor()  # Report a missing package now, and in every worker.
     urls = settings.link_urls(dict(settings.peer_urls))
-    return NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits or ObjectLimits())
+    limits = limits or ObjectLimits(**settings.object_limits.as_arguments())
+    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
+    options = ClientOptions(secret=settings.secret, keys=settings.keys, context=PrivateContext.instance())
+    node = Node(config, catalog, RealPlatform(options))
+    return node
 
 
 def _check_peers(peers: object) -> None:
@@ -182,6 +212,7 @@ class PeerBase(CallerBase):
         keys: str | Path | None = None,
         bind: str | None = None,
         pub: str | None = None,
+        www: str | None = None,
         plain: Mapping[str, str] | None = None,
         types: Iterable[type] = (),
         limits: ObjectLimits | None = None,
@@ -204,10 +235,75 @@ class PeerBase(CallerBase):
             ),
             router_bind=bind,
             broadcast=BroadcastSettings(url=pub),
+            webmonitor=WebMonitorSettings() if www is None else WebMonitorSettings().with_url(www),
         )
-        self._options = options
-        node = Node(_member_config(settings, limits), catalog_of(objects, types), RealPlatform(options))
-        self._attach(node, wait, timeout)
+        self._attach(_member_node(settings, catalog_of(objects, types), limits, serves_monitor=True), wait, timeout)
+
+    @classmethod
+    def from_config(
+        cls,
+        path: str | Path,
+        objects: Objects,
+        *,
+        id: str | None = None,
+        bind: str | None = None,
+        pub: str | None = None,
+        www: str | None = None,
+        namespace: str = NAMESPACE_DEFAULT,
+        types: Iterable[type] = (),
+        wait: bool = True,
+        timeout: float | None = TIMEOUT,
+    ) -> Self:
+        """Create a peer from a configuration file, with the same settings and data directory as ``zmqraft run``.
+
+        Args:
+            path: A YAML, JSON, HJSON or TOML file, such as the one that ``zmqraft init`` writes.
+            objects: The objects to replicate, as for the constructor.
+            id: The id of this peer. Defaults to ``ZMQRAFT_ID``, and then to the file.
+            bind: The address to listen on. Defaults to ``ZMQRAFT_BIND``, and then to the file.
+            pub: The address on which to publish the log. Defaults to ``ZMQRAFT_PUB``, and then to the file.
+            www: The URL of the health checks and metrics. Defaults to ``ZMQRAFT_WWW``, and then to the file.
+            namespace: The top-level key that contains the settings.
+            types: As for the constructor.
+            wait: As for the constructor.
+            timeout: As for the constructor.
+
+        Returns:
+            A peer that has not been started.
+
+        Raises:
+            ConfigurationError: The file is unreadable or invalid, or needs a package that is not installed.
+        """
+        settings = load_settings(path, namespace=namespace, **with_env_defaults(id=id, bind=bind, pub=pub, www=www))
+        return cls._from_settings(settings, catalog_of(objects, types), wait, timeout)
+
+    @classmethod
+    def from_env(
+        cls, objects: Objects, *, types: Iterable[type] = (), wait: bool = True, timeout: float | None = TIMEOUT
+    ) -> Self:
+        """Create a peer from environment variables. The arguments are those of the constructor.
+
+        Set ``ZMQRAFT_ID``, ``ZMQRAFT_PEERS`` (``a=host:port,b=host:port,...``), ``ZMQRAFT_DATA_DIR``, and
+        ``ZMQRAFT_KEYS`` or ``ZMQRAFT_SECRET``. Or set ``ZMQRAFT_ID`` and ``ZMQRAFT_CONFIG``, the path of a file for
+        `from_config`. ``ZMQRAFT_BIND``, ``ZMQRAFT_PUB`` and ``ZMQRAFT_WWW`` are optional.
+
+        Returns:
+            A peer that has not been started.
+
+        Raises:
+            ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
+        """
+        return cls._from_settings(settings_from_env(), catalog_of(objects, types), wait, timeout)
+
+    @classmethod
+    def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:
+        peer = cls.__new__(cls)
+        peer._attach(_member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
+        return peer
+
+    @property
+    def _options(self) -> ClientOptions:
+        return cast(RealPlatform, self._node.platform).options
 
     def _attach(self, node: Node, wait: bool, timeout: float | None) -> None:
         CallerBase.__init__(self, timeout)
@@ -347,11 +443,41 @@ class ObserverBase(PeerBase):
         wait: bool = True,
         timeout: float | None = TIMEOUT,
     ) -> None:
-        self._options = options = client_options(secret, keys)
+        options = client_options(secret, keys)
         _check_peers(peers)
         urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
         config = NodeConfig("observer", urls, options.secret_bytes)
         self._attach(Node(config, catalog_of(objects, types), RealPlatform(options)), wait, timeout)
+
+    @classmethod
+    def from_config(  # type: ignore[override]
+        cls,
+        path: str | Path,
+        objects: Objects,
+        *,
+        keys: str | Path | None = None,
+        namespace: str = NAMESPACE_DEFAULT,
+        types: Iterable[type] = (),
+        wait: bool = True,
+        timeout: float | None = TIMEOUT,
+    ) -> Self:
+        """Create an observer from the configuration file of the cluster.
+
+        ``path``, ``keys``, ``namespace`` and the errors are those of `zmqraft.Client.from_config`. The other arguments
+        are those of the constructor.
+
+        Returns:
+            An observer that has not been started.
+        """
+        arguments = client_arguments(load_for_clients(path, namespace=namespace), keys)
+        return cls(**arguments, objects=objects, types=types, wait=wait, timeout=timeout)
+
+    @classmethod
+    def from_env(
+        cls, objects: Objects, *, types: Iterable[type] = (), wait: bool = True, timeout: float | None = TIMEOUT
+    ) -> Self:
+        """Create an observer from the variables of `zmqraft.Client.from_env`, and the arguments of the constructor."""
+        return cls(**client_arguments(env_for_clients()), objects=objects, types=types, wait=wait, timeout=timeout)
 
 
 class Peer(PeerBase, Locking):
@@ -384,6 +510,8 @@ class Peer(PeerBase, Locking):
             all connections.
         bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
         pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
+        www: The ``http://host:port`` on which to serve health checks, metrics and the dashboard. Requires the extra
+            ``monitor``.
         plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``.
@@ -525,10 +653,5 @@ def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -
 
     Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
     """
-    compact = settings.data.compact
-    if compact.keep_files is None:
-        # The log is compacted even without settings, so old files must not stay forever.
-        settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
-    options = ClientOptions(secret=settings.secret, keys=settings.keys, context=PrivateContext.instance())
-    node = Node(_member_config(settings, None), catalog_of(objects), RealPlatform(options))
+    node = _member_node(settings, catalog_of(objects), None, serves_monitor=False)
     return node, cast(ZmqRaft, node.open_peer(stopped))

@@ -1,7 +1,7 @@
-"""Loads configuration files in YAML, JSON, HJSON or TOML.
+"""Loads configuration files in YAML, JSON, HJSON or TOML, and settings from environment variables.
 
-Every error is a ConfigurationError that includes the file name. Duplicate keys are errors too, because one value would
-be silently ignored.
+Every error is a ConfigurationError that names the source. Duplicate keys are errors too, because one value would be
+silently ignored.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
+import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
@@ -19,6 +20,8 @@ from zmqraft.server.config.settings import PeerAddress, Settings, settings_for_c
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
+#: The environment variables that take the place of a file.
+_FILE_VARIABLES = ("ZMQRAFT_PEERS", "ZMQRAFT_DATA_DIR", "ZMQRAFT_SECRET", "ZMQRAFT_KEYS")
 
 
 def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **overrides: str | None) -> Settings:
@@ -47,14 +50,80 @@ def load_for_clients(
         return settings_for_clients(mapping)
 
 
+def with_env_defaults(**overrides: str | None) -> dict[str, str | None]:
+    """Complete the overrides ``id``, ``bind``, ``pub`` and ``www`` from ``ZMQRAFT_ID`` and so on."""
+    defaults = {name: os.environ.get(f"ZMQRAFT_{name.upper()}") or None for name in ("id", "bind", "pub", "www")}
+    return defaults | {name: value for name, value in overrides.items() if value is not None}
+
+
+def settings_from_env(**overrides: str | None) -> Settings:
+    """Like `load_settings`, from the file ``ZMQRAFT_CONFIG``, or else from ``ZMQRAFT_PEERS`` and so on."""
+    overrides = with_env_defaults(**overrides)
+    if path := os.environ.get("ZMQRAFT_CONFIG"):
+        # `zmqraft run` and `zmqraft restore` would read only the file, and so could use another data directory.
+        _reject_variables(*_FILE_VARIABLES)
+        return load_settings(path, namespace=NAMESPACE_DEFAULT, **overrides)
+    mapping = _read_env()
+    mapping["data"] = {"path": _require("ZMQRAFT_DATA_DIR", "the parent of the data directory"), "appendIdToPath": True}
+    overrides["id"] = overrides["id"] or _require("ZMQRAFT_ID", "the id of this peer")
+    with _prefixed("ZMQRAFT_* variables: "):
+        return Settings.from_mapping(mapping, **overrides)
+
+
+def env_for_clients() -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
+    """Like `load_for_clients`, from the environment. As for commands, credentials there override those in a file."""
+    if path := os.environ.get("ZMQRAFT_CONFIG"):
+        _reject_variables("ZMQRAFT_PEERS")
+        with _error_context(path, NAMESPACE_DEFAULT) as section:
+            return settings_for_clients({**section, **_read_credentials()})
+    mapping = _read_env()
+    with _prefixed("ZMQRAFT_* variables: "):
+        return settings_for_clients(mapping)
+
+
+def _read_env() -> dict[str, Any]:
+    """Return the peers and the credentials in the environment, in the form of a file."""
+    peers = []
+    for item in _require("ZMQRAFT_PEERS", "a=HOST:PORT,b=HOST:PORT,..., or set ZMQRAFT_CONFIG to a file").split(","):
+        peer_id, separator, url = item.partition("=")
+        if not separator or "?" in peer_id:
+            raise ConfigurationError(f"ZMQRAFT_PEERS: each item must be ID=HOST:PORT, not {item!r}")
+        peers.append({"id": peer_id.strip(), "url": url.strip()})
+    if not (credentials := _read_credentials()):
+        raise ConfigurationError("set ZMQRAFT_KEYS (a key file or directory; see `zmqraft init`) or ZMQRAFT_SECRET")
+    return {"peers": peers, **credentials}
+
+
+def _read_credentials() -> dict[str, Any]:
+    values = {"secret": os.fsencode(os.environ.get("ZMQRAFT_SECRET", "")), "keys": os.environ.get("ZMQRAFT_KEYS")}
+    return {name: value for name, value in values.items() if value}
+
+
+def _require(variable: str, meaning: str) -> str:
+    if not (value := os.environ.get(variable)):
+        raise ConfigurationError(f"{variable} is not set; set it to {meaning}")
+    return value
+
+
+def _reject_variables(*variables: str) -> None:
+    for variable in filter(os.environ.get, variables):
+        raise ConfigurationError(f"both ZMQRAFT_CONFIG and {variable} are set; move that setting into the file")
+
+
+@contextlib.contextmanager
+def _prefixed(prefix: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{prefix}{error}") from None
+
+
 @contextlib.contextmanager
 def _error_context(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
     """Yield the settings in a file, and prefix validation errors with its path and the namespace."""
     mapping = read_config_file(path, namespace)
-    try:
+    with _prefixed(f"{path}: {namespace}."):
         yield mapping
-    except ConfigurationError as error:
-        raise ConfigurationError(f"{path}: {namespace}.{error}") from None
 
 
 def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Mapping[str, Any]:

@@ -271,6 +271,29 @@ class WebMonitorSettings(Section):
         return replace(self, enable=True, proto=proto, host=host, port=port)
 
 
+@dataclass(frozen=True)
+class ObjectLimitSettings(Section):
+    """The fields of `~zmqraft.ObjectLimits`, with durations in milliseconds. None selects the default."""
+
+    _PREFIX = "objectLimits."
+
+    command_timeout: int | None = setting(None, _timer)
+    slow_command: int | None = setting(None, _timer)
+    upgrade_timeout: int | None = setting(None, _timer)
+    upgrade_size: int | None = setting(None, _count)
+    idempotency_ttl: int | None = setting(None, _count)
+    idempotency_size: int | None = setting(None, _count)
+    session_ttl: int | None = setting(None, _count)
+    session_count: int | None = setting(None, _count)
+    history_ttl: int | None = setting(None, _count)
+    history_size: int | None = setting(None, _count)
+
+    def as_arguments(self) -> dict[str, Any]:
+        """Return the keyword arguments of `~zmqraft.ObjectLimits`, whose durations are in seconds."""
+        values = {name: value for name, value in vars(self).items() if value is not None}
+        return {name: value if name.endswith(("_size", "_count")) else value / 1000 for name, value in values.items()}
+
+
 def _bytes(value: object) -> bytes:
     if not isinstance(value, bytes):
         raise ConfigurationError(f"must be bytes, not {type(value).__name__}")
@@ -324,6 +347,7 @@ class Settings(Section):
         router_bind: The URL to bind, ``router.bind`` in files. Required if this peer is not in ``peers``.
         broadcast: The publisher settings.
         webmonitor: The web monitor settings.
+        object_limits: The limits of replicated objects. A zmqraft extension.
         election_timeout_min: The lower bound of the randomized election timeout.
         election_timeout_max: The upper bound of the randomized election timeout.
         rpc_timeout: The retransmission timeout of vote requests.
@@ -362,6 +386,7 @@ class Settings(Section):
     router_bind: str | None = field(default=None, metadata={"internal": True})
     broadcast: BroadcastSettings = field(default_factory=BroadcastSettings)
     webmonitor: WebMonitorSettings = field(default_factory=WebMonitorSettings)
+    object_limits: ObjectLimitSettings = field(default_factory=ObjectLimitSettings)
     election_timeout_min: int = setting(constants.ELECTION_TIMEOUT_MIN_MS, _timer)
     election_timeout_max: int = setting(constants.ELECTION_TIMEOUT_MAX_MS, _timer)
     rpc_timeout: int = setting(constants.RPC_TIMEOUT_MS, _timer)
@@ -562,7 +587,7 @@ class Settings(Section):
         if id is not None:
             values["id"] = id
         elif "id" not in values:
-            raise cls.error("id", "is missing; set it in the file or on the command line")
+            raise cls.error("id", "is missing; set it in the file or on the command line, or set ZMQRAFT_ID")
         if isinstance(keys := values.get("keys"), str) and isinstance(values["id"], str):
             values["keys"] = _key_file(keys, values["id"])
         kwargs = cls._read(values, "router")

@@ -6,6 +6,7 @@ The data directory is locked before anything in it is opened. If a later step fa
 from __future__ import annotations
 
 import contextlib
+import importlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
@@ -66,6 +67,22 @@ def make_state_machine(settings: Settings) -> StateMachineBase:
     return BroadcastStateMachine.from_settings(settings, StatePersistence.open(settings.data.state_path))
 
 
+def web_monitor(settings: Settings, get_peer: Callable[[], object]) -> contextlib.AbstractContextManager[object]:
+    """Return a context manager that serves the web monitor if that is enabled, or raise ConfigurationError."""
+    if not settings.webmonitor.enable:
+        return contextlib.nullcontext()
+    try:
+        # Loaded by name, like a plugin: it is an optional extra that is built on top of the peers.
+        server = importlib.import_module("zmqraft.monitor.server")
+    except ModuleNotFoundError as error:
+        raise ConfigurationError(
+            f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or remove www and "
+            "webmonitor.enable from the settings"
+        ) from error
+    serving: contextlib.AbstractContextManager[object] = server.serving(settings.webmonitor, get_peer)
+    return serving
+
+
 def build_peer(
     settings: Settings,
     *,
@@ -74,6 +91,7 @@ def build_peer(
     log: Callable[[Settings], LogBase] = open_log,
     random: Random | None = None,
     stopped: Callable[[], bool] = lambda: False,
+    while_locked: contextlib.AbstractContextManager[object] | None = None,
 ) -> ZmqRaft:
     """Open the data directory and create a peer.
 
@@ -87,6 +105,7 @@ def build_peer(
         log: Opens the log. The default is `FileLog`.
         random: The random generator, used for election timeouts, for example.
         stopped: Polled during a log repair, which it aborts by returning True.
+        while_locked: A context that is entered once the data directory is locked, and left before it is unlocked.
 
     Returns:
         A peer that has not been started.
@@ -98,8 +117,10 @@ def build_peer(
         ClosedError: ``stopped`` returned True.
     """
     with contextlib.ExitStack() as stack:
-        lock = lock_directory(settings.data.directory)
-        stack.callback(lock.close)
+        resources = stack.enter_context(contextlib.ExitStack())
+        resources.callback(lock_directory(settings.data.directory).close)
+        if while_locked is not None:
+            resources.enter_context(while_locked)
         state = persistence(settings)
         stack.callback(state.close)
         settings = _check_cluster(settings, state)
@@ -117,8 +138,6 @@ def build_peer(
                 "methods, use zmqraft.asyncio.build_peer"
             )
         stack.callback(machine.close)
-        resources = contextlib.ExitStack()
-        resources.callback(lock.close)
         peer = ZmqRaft(settings, entries, state, machine, random=random, resources=resources)
         stack.pop_all()
         return peer
