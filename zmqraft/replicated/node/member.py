@@ -275,7 +275,7 @@ class Member(ExclusiveStateMachine):
     def _reject(self, request: Request, status: Status) -> None:
         raft, failure = self._peer.engine.raft, self.replica.failure
         if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
-            error = ReplicaFailedError(f"the only member has failed: {failure}")
+            error = ReplicaFailedError(f"the only member has failed: {failure}. Restart it, or restore a backup")
             request.reply(Response(Status.REFUSED, refusal(error)).encode())
         else:
             request.reply(Response(status, raft.known_leader_id).encode())

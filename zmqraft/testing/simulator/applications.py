@@ -17,6 +17,7 @@ from typing import Any, Final
 from unittest import mock
 
 from zmqraft import constants
+from zmqraft.core.raft import Role
 from zmqraft.errors import (
     ConfigurationError,
     LeaseLostError,
@@ -441,7 +442,9 @@ class Applications:
     def _restart_unfit_members(self, voters: list[SimulatedPeer]) -> None:
         """Act as an operator would if code cannot run on the data, or if no replica is left to copy."""
         has_latest = self.history.version > 1 or any(self._members[peer.id].code == LATEST for peer in voters)
-        has_failed = all(isinstance(peer.machine, Member) and peer.machine.has_failed for peer in voters)
+        # A membership change that was in progress may have removed some since.
+        remaining = [peer.machine for peer in voters if peer.role != Role.LEARNER.value]
+        has_failed = all(isinstance(machine, Member) and machine.has_failed for machine in remaining)
         # A member that stays down blocks the upgrade.
         is_blocked = (
             any(peer.is_down_permanently for peer in self._cluster.peers.values()) and not self.history.is_recovered
@@ -467,6 +470,7 @@ class Applications:
                 self._restart_unfit_members(voters)
                 await app.process.sleep(0.1)
             while not await self._read(app):
+                self._restart_unfit_members(voters)
                 await app.process.sleep(0.1)
 
         for app in apps:
