@@ -56,6 +56,7 @@ class _AsyncCaller(Locking):
         driver = getattr(self._channel, "driver", None)
         if (
             isinstance(driver, LoopDriver)
+            and self._channel.process_id == os.getpid()
             and driver.loop.is_running()
             and driver.loop is not asyncio.get_running_loop()
         ):

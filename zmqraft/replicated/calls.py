@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable
@@ -92,6 +93,8 @@ class Channel:
 
     def __init__(self, session: CallSession) -> None:
         self.session = session
+        #: The process in which the driver runs.
+        self.process_id = os.getpid()
 
     def close(self) -> None:
         """Fail the pending calls, and stop the driver. Idempotent."""

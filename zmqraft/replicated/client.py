@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import os
+import threading
 from abc import abstractmethod
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import run
+from zmqraft.errors import ClosedError
 from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, Tracer, client_arguments, client_options, value_types
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.node import SessionDriver
@@ -20,9 +24,41 @@ from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import NAMESPACE_DEFAULT, env_for_clients, load_for_clients
+from zmqraft.server.runtime.local_updates import PrivateContext
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+
+
+class _ClientChannel(Channel):
+    """A channel that connects again, with a new session, on its first use in a forked child."""
+
+    def __init__(self, connect: Callable[[], tuple[CallSession, SessionDriver]]) -> None:
+        session, self.driver = connect()
+        super().__init__(session)
+        self._connect = connect
+        self._is_closed = False
+        # By process id, because an inherited lock may be held by a thread that no longer exists.
+        self._locks: dict[int, threading.Lock] = {}
+        # Never collected, because finalizers would act on the parent's sockets and requests.
+        self._inherited: list[SessionDriver] = []
+
+    def check(self) -> None:
+        super().check()
+        if self.process_id != (process_id := os.getpid()):
+            with self._locks.setdefault(process_id, threading.Lock()):
+                if self._is_closed:
+                    raise ClosedError("the client is closed")
+                if self.process_id != process_id:
+                    self._inherited.append(self.driver)
+                    self.session, self.driver = self._connect()
+                    self.process_id = process_id
+
+    def close(self) -> None:
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
+            self._is_closed = True
+        if self.process_id == os.getpid():
+            super().close()
 
 
 class ClientBase(CallerBase):
@@ -44,8 +80,14 @@ class ClientBase(CallerBase):
         self._codecs: dict[type, Codec] = {}
         # By class and method: the name of the method, and the codec.
         self._methods: dict[tuple[type, Method], tuple[str, Codec]] = {}
-        self._channel = Channel(CallSession(parse_urls(peers, options), options.secret_bytes))
-        self._channel.driver = self._start_driver(self._channel.session, options)
+        urls = parse_urls(peers, options)
+
+        def connect() -> tuple[CallSession, SessionDriver]:
+            session = CallSession(urls, options.secret_bytes)
+            # Each process needs its own ZeroMQ context.
+            return session, self._start_driver(session, replace(options, context=PrivateContext.instance()))
+
+        self._channel = _ClientChannel(connect)
 
     @classmethod
     def from_config(
@@ -177,7 +219,7 @@ class ClientBase(CallerBase):
 class Client(ClientBase, Locking):
     """A client that calls the commands and queries of replicated objects without holding a replica.
 
-    It is thread-safe. Use it as a context manager, or call `close`::
+    It is thread-safe, and connects again in a forked child. Use it as a context manager, or call `close`::
 
         with Client(PEERS, secret="demo") as client:
             total = client.apply(Counter.add, 5)
@@ -190,7 +232,7 @@ class Client(ClientBase, Locking):
         timeout: The default time limit of each call in seconds, or None for no limit.
 
     Raises:
-        ConfigurationError: An address, the key file or ``timeout`` is invalid.
+        ConfigurationError: An address, the key file or ``timeout`` is invalid, or gevent or eventlet is active.
         TypeError: Neither ``secret`` nor ``keys`` is given.
     """
 

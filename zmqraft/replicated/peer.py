@@ -70,9 +70,14 @@ class RealPlatform:
     start_worker = ThreadWorker
 
     def __init__(self, options: ClientOptions) -> None:
-        self.options = options
+        self._options = options
         # Without a state, which workers that are forked before the start would share.
         self.random: random.Random = random.SystemRandom()
+
+    @property
+    def options(self) -> ClientOptions:
+        """The options for this process. A ZeroMQ context from before a fork would not work."""
+        return replace(self._options, context=PrivateContext.instance())
 
     def start_driver(self, session: CallSession) -> SessionDriver:
         # Otherwise, a busy application thread would delay heartbeats.
@@ -105,7 +110,7 @@ def _member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | No
     urls = settings.link_urls(dict(settings.peer_urls))
     limits = limits or ObjectLimits(**settings.object_limits.as_arguments())
     config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
-    options = ClientOptions(secret=settings.secret, keys=settings.keys, context=PrivateContext.instance())
+    options = ClientOptions(secret=settings.secret, keys=settings.keys)
     node = Node(config, catalog, RealPlatform(options))
     return node
 
@@ -131,7 +136,6 @@ class ReplicaChannel(Channel):
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
         self.watchers: dict[Callable[[], None], None] = {}
-        self.process_id = os.getpid()
         self._is_stepwise = is_stepwise
         self._state = node.replica.state
         self._route: Route | None = None
@@ -166,9 +170,11 @@ class ReplicaChannel(Channel):
             check_process(self.process_id, "peer")
 
     def _store(self) -> Store:
+        self.check_process()  # In a forked child, the state would never change again.
         return self.node.replica.state.store
 
     def _stepwise_store(self) -> Store:
+        self.check_process()
         return self._state.store
 
     def advance(self) -> Position:
@@ -528,10 +534,11 @@ class Peer(PeerBase, Locking):
         """Start the peer and, unless ``wait=False``, wait until it is `ready`.
 
         Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
-        is called or the process exits. It cannot be used in processes that are forked after this call.
+        is called or the process exits. In processes that are forked after this call, calls and reads raise
+        `~zmqraft.errors.ClosedError`.
 
         Raises:
-            ConfigurationError: An address or the data directory cannot be used.
+            ConfigurationError: An address or the data directory cannot be used, or gevent or eventlet is active.
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """

@@ -6,6 +6,7 @@ continue it, and a slow reader only costs the page that it holds.
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -100,10 +101,14 @@ class _Cursor:
         self._changes: deque[RecordChange] = deque()
         self._request: tuple[Future[Response], Signal] | None = None
         self._is_reading = False
+        self._process_id = os.getpid()
 
     async def read(self) -> Change[Any, Any]:
         channel, (space, codec, *_) = self.caller._channel, self._selection
         channel.check()
+        if self._process_id != channel.process_id:
+            # The response to a request from before a fork only reaches the parent.
+            self._process_id, self._request, self._is_reading = channel.process_id, None, False
         if self._is_reading:
             raise RuntimeError(f"only one task or thread at a time can read a watch of {space}")
         self._is_reading = True

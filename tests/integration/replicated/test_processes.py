@@ -66,12 +66,11 @@ with Peer("a", peers, store, data_dir="data", secret="demo") as peer, Client(pee
     is_held.wait()
     if os.fork():
         os.kill(os.getpid(), 9)
-    apply, query = lambda: peer.apply(store.put, "color", "blue"), lambda: client.query(KeyValue.get, "color")
-    for call in (apply, peer.reading, query, peer.start):
+    for call in (lambda: peer.apply(store.put, "color", "blue"), peer.reading, store.items, peer.start):
         try:
             call()
         except ClosedError as error:
-            print(error, peer.ready)
+            print("--preload" in str(error), peer.ready)
 print("left")
 sys.stdin.read()
 """
@@ -79,6 +78,6 @@ sys.stdin.read()
         cluster.write("fork.py", source)
         (parent := cluster.python("parent", "fork.py")).wait(WAIT_TIMEOUT_S)
         cluster.wait_for_lines("parent", "left")
-        assert [line.split("; ")[1] for line in parent.output[:-1]] == ["create a new one after forking False"] * 4
+        assert parent.output[:-1] == ["True False"] * 4
         with Peer("a", {"a": cluster.peers["a"]}, store := KeyValue(), data_dir=tmp_path / "data", secret="demo"):
             assert store.items() == {"color": "red", "size": 5}

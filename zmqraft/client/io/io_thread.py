@@ -24,7 +24,7 @@ from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError
+from zmqraft.errors import ClosedError, ConfigurationError
 
 #: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
@@ -37,7 +37,25 @@ def check_process(process_id: int, what: str) -> None:
         ClosedError: The current process is not ``process_id``.
     """
     if os.getpid() != process_id:
-        raise ClosedError(f"the {what} belongs to another process; create a new one after forking")
+        raise ClosedError(
+            f"the {what} was started in process {process_id}, and does not survive a fork; start one in each worker "
+            "instead (with gunicorn, remove --preload, or start it in the post_fork hook)"
+        )
+
+
+def check_native_threads() -> None:
+    """Raise ConfigurationError if threads are green threads, all of which a ZeroMQ poll would block forever."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise ConfigurationError(
+        f"zmqraft needs native threads, but {library} has monkey-patched the threading module; use threads "
+        "(gunicorn -k gthread, celery --pool threads), processes or asyncio instead"
+    )
 
 
 class RequestFuture(PendingRequest, Future[Any]):
@@ -99,6 +117,7 @@ class IoThread(Driver):
     """Runs a session, and optionally a feed, until `close` is called."""
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
+        check_native_threads()
         super().__init__(session, options)
         self._process_id = os.getpid()
         # Reentrant, because the garbage collector can finalize a stream at any point, which calls `call`.

@@ -24,6 +24,7 @@ import zmqraft
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, SnapshotBase, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
+from zmqraft.client.io.io_thread import check_native_threads
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
@@ -229,6 +230,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             ClosedError: The peer was already started or closed.
             PeerFailedError: Startup failed for another reason, such as an exception in the state machine.
         """
+        check_native_threads()
         _warn_if_pure_python()
         raise_descriptor_limit()
         prepare_tracking()
