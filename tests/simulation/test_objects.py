@@ -71,3 +71,18 @@ def test_observer_drops_history_that_recovery_discards() -> None:
     scenario.applications.recover(scenario.follower)
     scenario.run(scenario.app.caller._refresh)
     assert scenario.app.bank.audit().length == 1
+
+
+def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
+    """Seed 27000261: a member became the leader with a copy that was older than its log, and waited for itself."""
+    scenario = Scenario("client")
+    member, copy = scenario.follower.machine, scenario.leader.machine.replica.state
+    scenario.write()
+    scenario.cluster.run(0.2)
+    expected = member.replica.state
+    scenario.cluster.kill(scenario.leader.id)
+    member.replica.state = copy
+    member.replica.fail("corrupted")
+    member.resume_from(copy)
+    scenario.cluster.run(0.01)
+    assert member.replica.state == expected != copy

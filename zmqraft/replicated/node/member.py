@@ -111,6 +111,22 @@ class Member(ExclusiveStateMachine):
         """Handle a request from this process. Thread-safe."""
         self._peer.call_soon(partial(self._dispatch, Request(operation, self._own_caller, None, reply, 0)))
 
+    def resume_from(self, state: State) -> None:
+        """Repair the replica with a copy of the leader's state. Thread-safe."""
+        self.replica.replace(state, force=False)
+        self._peer.call_soon(self._apply_missed)
+
+    def _apply_missed(self) -> None:
+        """Apply the entries that were delivered during a repair. The leader may be gone, or be this peer by now."""
+        log, index, last = self._peer.engine.log, self.replica.state.position.log_index, self.delivered_index
+        if self.has_failed or index >= last:
+            return
+        if index < log.snapshot.index:
+            self.replica.fail("the copy from the leader is older than the local log")
+        else:
+            self.replica.apply(log.read(index + 1, last, self.inline_size_max))
+            self._peer.call_soon(self._apply_missed)
+
     # --- the log ------------------------------------------------------------------------------------------------------
 
     def check_log(self, log: LogBase) -> None:

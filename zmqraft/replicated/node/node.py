@@ -319,7 +319,7 @@ class Node:
     def _run(self) -> Routine[None]:
         self._spawn(self._explain_wait())
         if self.member is None:
-            tasks = [self._spawn(self._follow(self.replica, lambda: False)), self._spawn(self._catch_up(self.replica))]
+            tasks = [self._spawn(self._follow(self.replica)), self._spawn(self._catch_up(self.replica))]
             if self.source is Source.OBSERVER:
                 return
             yield from self._await_takeover()
@@ -421,13 +421,14 @@ class Node:
                 yield from self._sleep(REPORT_INTERVAL)
 
     def _repair(self, member: Member, peer: RaftPeer) -> Routine[None]:
-        """Whenever the replica has failed, follow the leader until the local log can continue."""
+        """Whenever the replica has failed, copy the leader's state, and continue from there with the local log."""
         while True:
             while member.replica.failure is None:
                 yield math.inf
-            yield from self._follow(member.replica, lambda: member.is_current)
+            index = max(member.delivered_index, member.replica.state.position.log_index)
+            member.resume_from((yield from self._copy_state(index)))
             logger.warning("%s: repaired the objects with a copy from the leader", self.id)
-            # Otherwise, a restart could replay the same failure. This fails while the replica is ahead of the log.
+            # Otherwise, a restart could replay the same failure. This fails until the replica and the log are level.
             is_compacted = False
             while not is_compacted and not member.has_failed:
                 compaction = peer.compact(force=True)
@@ -436,38 +437,46 @@ class Node:
                 if not (is_compacted := compaction.exception() is None):
                     yield from self._sleep(_RETRY_DELAY)
 
-    def _follow(self, replica: Replica, is_done: Callable[[], bool]) -> Routine[None]:
+    def _follow(self, replica: Replica) -> Routine[None]:
         """Feed a replica from the leader."""
-        needs_state, logged = True, ""
-        while not is_done():
+        while True:
+            replica.replace((yield from self._copy_state(replica.state.position.log_index)), force=True)
+            while replica.failure is None:
+                self._contact_at, position = self.platform.now(), replica.state.position
+                try:
+                    response = yield from self._request(partial(ReadEntries, position.log_index, position.term))
+                    if response.value is None or response.position.origin != position.origin:
+                        break
+                    if response.value:
+                        replica.apply(unpack(position.log_index + 1, *response.value))
+                except (RequestError, RemoteProtocolError):
+                    # If the cause persists, copying the state reports it.
+                    yield from self._sleep(_RETRY_DELAY)
+                    break
+
+    def _copy_state(self, index: int) -> Routine[State]:
+        """Return a copy of the leader's state, which is not older than ``index`` unless the leader's log is."""
+        logged = ""
+        while True:
             try:
-                if needs_state or replica.failure is not None:
-                    needs_state = not (yield from self._copy_state(replica))
-                    continue
-                position = replica.state.position
-                response = yield from self._request(partial(ReadEntries, position.log_index, position.term))
-                self._contact_at = self.platform.now()
-                needs_state = response.value is None or response.position.origin != position.origin
-                if response.value and not needs_state:
-                    replica.apply(unpack(position.log_index + 1, *response.value))
-            except (RequestError, CorruptionError, RemoteProtocolError) as error:
+                if (state := (yield from self._read_snapshot(index))) is not None:
+                    return state
+            except (RequestError, CorruptionError) as error:
                 if str(error) != logged:
                     logged = str(error)
-                    logger.error("%s: cannot follow the leader: %s", self.id, error)
+                    logger.error("%s: cannot copy the state of the leader: %s", self.id, error)
                 yield from self._sleep(_RETRY_DELAY)
 
-    def _copy_state(self, replica: Replica) -> Routine[bool]:
-        """Replace the state of a replica with the leader's. Return False if the leader no longer has that snapshot."""
-        loader, index = SnapshotLoader(), replica.state.position.log_index
+    def _read_snapshot(self, index: int) -> Routine[State | None]:
+        """Return None if the leader no longer has the snapshot that it began to send."""
+        loader = SnapshotLoader()
         first: Position | None = None
         while True:
             _, value, position = yield from self._request(partial(ReadState, index, loader.cursor))
             first = first or position
             if value is None or position != first:
-                return False
+                return None
             loader.feed(value[0])
             index = position.log_index
             if value[1]:
-                self._contact_at = self.platform.now()
-                replica.replace(State(position, loader.finish()), force=True)
-                return True
+                return State(position, loader.finish())

@@ -24,7 +24,7 @@ class State(NamedTuple):
 
 
 class Replica:
-    """Applies committed entries. Thread-safe: during a repair, they come from the local log and from the leader.
+    """Applies committed entries. Thread-safe, because several threads take part in a repair.
 
     ``on_change`` is called after ``state`` or ``failure`` has changed, in the thread that changed it.
     """
