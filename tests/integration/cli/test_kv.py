@@ -106,10 +106,10 @@ def test_errors_are_one_line(config: Path) -> None:
     assert_fails_in_one_line(large, "the limit is 8388608")
 
 
-def test_cluster_without_store_times_out(tmp_path: Path) -> None:
+def test_cluster_without_objects_is_reported(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,):
-        result = run_command("kv", "get", "-u", peer.url, "-k", SECRET.decode(), "--timeout", "0.5", "key")
-        assert_fails_in_one_line(result, "no response from")
+        result = run_command("kv", "get", "-u", peer.url, "-k", SECRET.decode(), "key")
+        assert_fails_in_one_line(result, "has no replicated objects")
 
 
 APP = """

@@ -58,6 +58,8 @@ class Faults:
         self._starts: dict[str, float] = {}
         # The fault kinds whose preconditions may never be met.
         self._optional: set[str] = set()
+        # By sustained fault kind: the number of responses on the network when it last began.
+        self._replies_before: dict[str, int] = {}
         # The index of the corrupted entry, by peer id.
         self._corrupted: dict[str, int] = {}
         self._failures: dict[str, int] = {}
@@ -109,6 +111,7 @@ class Faults:
                 self._cluster.call_at(self._cluster.now + 0.2, try_end)
 
         self._active.append((fault.kind, is_delivered))
+        self._replies_before[fault.kind] = self._network.counts["replies"]
         self._cluster.call_at(self._cluster.now + fault.duration, try_end)
 
     def _retry(self, fault: Fault) -> None:
@@ -718,6 +721,9 @@ class Faults:
         self._is_healed = True
         for kind, is_delivered in self._active:
             self.delivered[kind] += is_delivered()
+            # A single member calls its objects without the network, so there may be no message to affect.
+            if self._network.counts["replies"] == self._replies_before[kind]:
+                self._optional.add(kind)
         self._active.clear()
         cluster, network = self._cluster, self._network
         cluster.trace.note(cluster.now, "*** all faults healed")

@@ -154,6 +154,7 @@ class Network:
             return
         if self.filter is not None and not self.filter(True, link.source, link.target, frames):
             return
+        self.counts["replies"] += 1
         if self.reply_loss and self._random.random() < self.reply_loss:
             self.counts["dropped"] += 1
             return
