@@ -113,6 +113,7 @@ def test_operations_commands(pages: Pages) -> None:
     """Run every documented operator command, and the examples in docs/guide.md."""
     operations, guide = pages.read("docs/operations.md"), pages.read("docs/guide.md")
     documented = commands(operations) + commands(pages.read("docs/troubleshooting.md"))
+    documented += [command for command in commands(pages.read("docs/backup.md")) if "data recover" in command]
 
     def line(start: str) -> str:
         (found,) = [command for command in documented if command.startswith(start)]

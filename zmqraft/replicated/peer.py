@@ -139,6 +139,7 @@ class ReplicaChannel(Channel):
         self._is_stepwise = is_stepwise
         self._state = node.replica.state
         self._route: Route | None = None
+        self._members = node.members
         self._is_posted = self._is_open = False
         self.session.applied = self.advance
         self.view.adopt(node.catalog)
@@ -185,13 +186,17 @@ class ReplicaChannel(Channel):
     def _on_change(self) -> None:
         node = self.node
         is_awaited = self._is_stepwise or self.session.is_waiting or self.watchers
-        if not self._is_posted and (is_awaited or node.route is not self._route or node.phase is not Phase.RUNNING):
+        has_moved = node.route is not self._route or node.members is not self._members
+        if not self._is_posted and (is_awaited or has_moved or node.phase is not Phase.RUNNING):
             self._is_posted = True
             self.driver.post(self._update)
 
     def _update(self, now: float) -> None:
         self._is_posted = False
         self._route = self.node.route
+        if self._members is not self.node.members:
+            self._members = self.node.members
+            self.session.learn(self._members)
         self.advance()
         self.session.on_applied()
         if (error := self.node.error) is not None:

@@ -428,19 +428,20 @@ def test_all_original_members_are_replaced(single: Cluster, caplog: pytest.LogCa
     """Peers and observers only have the first member in their lists."""
     first, shop = single.start()
     first.apply(shop.add)
-    single.observer(observed := Shop())
+    observer = single.observer(observed := Shop())
     urls = {"b": free_url(), "c": free_url()}
     for total, (peer_id, url) in enumerate(urls.items(), 2):
         peer, shop = single.start(ids=peer_id, bind=url)
         assert peer.apply(shop.add) == shop.total == total
     set_members(single, single.urls | urls)
+    observer.refresh()
     set_members(single, urls)
     first.close()
     single.elect("b")
     single.corrupt("c")
     assert peer.apply(shop.add) == shop.total == 4
     assert "the checksum of this replica differs" in caplog.text
-    wait_for(lambda: observed.total == 4, "the observer")
+    assert observer.apply(observed.add) == observed.total == 5
 
 
 def test_drop(cluster: Cluster) -> None:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
@@ -29,6 +30,7 @@ from zmqraft.errors import (
     RequestTimeoutError,
     ZmqRaftError,
 )
+from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
 from zmqraft.replicated.node import migration
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
@@ -142,6 +144,8 @@ class Node:
         #: The state machine and its peer, once this process is the member.
         self.member: Member | None = None
         self.peer: RaftPeer | None = None
+        #: The ids and URLs in the latest configuration entry that an observer or a standby worker has received.
+        self.members: list[tuple[str, str]] = []
         #: Completes when the node has caught up for the first time, or has stopped before that.
         self.started: Future[None] = Future()
         self.started.set_running_or_notify_cancel()
@@ -448,11 +452,19 @@ class Node:
                     if response.value is None or response.position.origin != position.origin:
                         break
                     if response.value:
-                        replica.apply(unpack(position.log_index + 1, *response.value))
+                        batch = unpack(position.log_index + 1, *response.value)
+                        self._learn_members(batch)
+                        replica.apply(batch)
                 except (RequestError, RemoteProtocolError):
                     # If the cause persists, copying the state reports it.
                     yield from self._sleep(_RETRY_DELAY)
                     break
+
+    def _learn_members(self, batch: EntryBatch) -> None:
+        """Follow membership changes at once, because all the peers that this process knows may be about to leave."""
+        for offset in batch.config_positions():
+            self.members = [*ClusterConfiguration.from_value(decode_json(batch.payload(offset))).urls.items()]
+            self._session.learn(self.members)
 
     def _copy_state(self, index: int) -> Routine[State]:
         """Return a copy of the leader's state, which is not older than ``index`` unless the leader's log is."""

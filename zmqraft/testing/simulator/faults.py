@@ -38,6 +38,8 @@ _PEERS_MAX = 7
 _UNWRITTEN_ENTRIES_MAX = 3
 #: The maximum size of such an entry, in bytes.
 _UNWRITTEN_SIZE_MAX = 600
+#: A sustained fault must have had an effect if the network has carried this many responses since it began.
+_REPLIES_MIN = 20
 
 
 class Faults:
@@ -722,7 +724,7 @@ class Faults:
         for kind, is_delivered in self._active:
             self.delivered[kind] += is_delivered()
             # A single member calls its objects without the network, so there may be no message to affect.
-            if self._network.counts["replies"] == self._replies_before[kind]:
+            if self._network.counts["replies"] < self._replies_before.get(kind, -_REPLIES_MIN) + _REPLIES_MIN:
                 self._optional.add(kind)
         self._active.clear()
         cluster, network = self._cluster, self._network
