@@ -429,7 +429,9 @@ class Applications:
     def finish(self) -> None:
         """Complete a deploy that has begun, and check that the applications recover. The cluster must be healthy."""
         self._check_liveness()
-        if self.lost_count and len(self._voters()) > 2:
+        # The others must still be a quorum without the survivor, although one member may stay down.
+        voters = self._voters() if self.lost_count else []
+        if voters and len(voters) - 1 > len(voters[0].running.raft.configuration.urls) // 2:
             self.recover(self._isolate_survivor())
             self._check_liveness()
 
