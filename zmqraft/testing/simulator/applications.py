@@ -462,7 +462,16 @@ class Applications:
         """Check that every process can write and read, that all timers fire, and that the replicas converge."""
         voters = self._voters()
         self._restart_unfit_members(voters)
-        apps = [app for app in self._alive if app.process.incarnation is None or app.process.host in voters]
+
+        def is_removed(app: Application) -> bool:
+            """A removed member may never learn of it. A standby worker can become one during this check."""
+            return app.process.incarnation is not None and app.process.host not in voters
+
+        def wait_for(condition: Callable[[Application], bool], what: str) -> None:
+            for app in apps:
+                self._wait(partial(lambda app: is_removed(app) or condition(app), app), f"{what} of {app.process.name}")
+
+        apps = [app for app in self._alive if not is_removed(app)]
 
         async def probe(app: Application) -> None:
             # Only some write, because a seed must be cheap.
@@ -477,17 +486,14 @@ class Applications:
 
         for app in apps:
             app.spawn(probe)
-        for app in apps:
-            self._wait(partial(_is_idle, app), f"a write and a read of {app.process.name}")
+        wait_for(_is_idle, "a write and a read")
         self._wait(lambda: not self.history.has_timers, "all timers to fire")
-        for app in apps:
-            self._wait(partial(self._coordination.has_caught_up, app), f"the watch of {app.process.name}")
+        wait_for(self._coordination.has_caught_up, "the watch")
         index = len(self.history.stores) - 1
+        wait_for(lambda app: app.node is None or _has_reached(app, index), "the replica")
         for app in apps:
-            if (node := app.node) is not None:
-                self._wait(partial(_has_reached, app, index), f"the replica of {app.process.name}")
-                if app.process.is_alive:
-                    self.history.check_replica(app.process.name, node.replica.state)
+            if app.node is not None and app.process.is_alive and not is_removed(app):
+                self.history.check_replica(app.process.name, app.node.replica.state)
 
     def _isolate_survivor(self) -> SimulatedPeer:
         """Stop a follower, let the others commit some entries, and return it."""
