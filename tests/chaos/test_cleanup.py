@@ -50,7 +50,7 @@ def test_leaves_no_processes_or_mounts(tmp_path: Path, topology: list[str], numb
     with Process(*command) as process:
         # Wait for the peers and clients of two runs.
         wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
-        assert sum("kv run" in each for each in processes_of(tmp_path)) >= 6
+        assert sum(" run -c " in each for each in processes_of(tmp_path)) >= 6
         process.send_signal(number)
         process.wait(WAIT_TIMEOUT_S)
     wait_for(lambda: not processes_of(tmp_path), "all processes to exit")
