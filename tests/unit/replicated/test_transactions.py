@@ -130,6 +130,7 @@ def test_returns_collection_as_plain_copy(lab: Lab) -> None:
     [
         (lambda app: app.inner.add() or sys, "the result of App.run: .*module"),
         (lambda app: app.inner.add() or [app.table], r"the result of App.run: .*dict\(table\)"),
+        (lambda app: app.inner.add() or app.table.keys(), r"the result of App.run: .*list\(\)"),
         (lambda app: app.inner.add() or bytes(8 * MIB), r"the result of App.run has \d+ bytes"),
     ],
 )

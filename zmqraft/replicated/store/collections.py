@@ -29,6 +29,7 @@ _T = TypeVar("_T")
 _MISSING: Final[Any] = object()
 #: Stands for the record of a new item until the transaction ends and encodes it.
 _UNWRITTEN: Final = b""
+_NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
 
 
 class Owner(Protocol):
@@ -132,6 +133,7 @@ class Items:
 
 
 class _Keys(KeysView[_K]):
+    __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[_K, Any]
 
     def __reversed__(self) -> Iterator[_K]:
@@ -139,6 +141,7 @@ class _Keys(KeysView[_K]):
 
 
 class _Values(ValuesView[_V]):
+    __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[Any, _V]
 
     def __iter__(self) -> Iterator[_V]:
@@ -151,6 +154,7 @@ class _Values(ValuesView[_V]):
 
 
 class _Pairs(ItemsView[_K, _V]):
+    __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[_K, _V]
 
     def __iter__(self) -> Iterator[tuple[_K, _V]]:
