@@ -98,9 +98,9 @@ class Member(ExclusiveStateMachine):
         return self.replica.failure is not None
 
     @property
-    def is_current(self) -> bool:
-        """Whether the replica is healthy, and can continue with the local log."""
-        return self.replica.failure is None and self.replica.state.position.log_index >= self.delivered_index
+    def _can_snapshot(self) -> bool:
+        """Whether the replica is healthy and level with the local log. After a repair, it can be behind or ahead."""
+        return not self.has_failed and self.replica.state.position.log_index == self.delivered_index
 
     @property
     def abandoned_threads(self) -> int:
@@ -169,9 +169,7 @@ class Member(ExclusiveStateMachine):
             self.replica.replace(State(Position(store.origin, snapshot.term, snapshot.index), store), force=False)
 
     def wants_snapshot(self) -> bool:
-        state = self.replica.state
-        is_exact = self.is_current and state.position.log_index <= self.delivered_index
-        return is_exact and self._history.wants_snapshot(state, self._peer.wall_seconds())
+        return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._peer.wall_seconds())
 
     def retention_reason(self, index: int) -> str | None:
         position, store = self.replica.state
