@@ -149,15 +149,8 @@ NO_SINK: Final[ResultSink] = _NoSink()
 class IdleTimeout(float):
     """A ``timeout`` for internal requests that detects an unresponsive peer regardless of link speed.
 
-    Time spent on the first handshake and on transferring large messages does not count, up to ``limit_s`` in total.
+    Time spent on the first handshake and on transferring large messages does not count.
     """
-
-    limit_s: float
-
-    def __new__(cls, seconds: float, limit_s: float | None = None) -> IdleTimeout:
-        timeout = super().__new__(cls, seconds)
-        timeout.limit_s = math.inf if limit_s is None else limit_s
-        return timeout
 
 
 class IdleDeadline(float):

@@ -445,8 +445,7 @@ class ClientSession:
         if not isinstance(deadline, IdleDeadline):
             return deadline
         timeout, setup_s = deadline.timeout, self._timeout_s - self._base_timeout_s
-        extended = max(deadline, self._transfer_at + timeout) + setup_s + transfer_time_s(request)
-        return min(extended, deadline - timeout + timeout.limit_s)
+        return max(deadline, self._transfer_at + timeout) + setup_s + transfer_time_s(request)
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
