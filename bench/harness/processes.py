@@ -232,12 +232,9 @@ def thread_times(pid: int) -> dict[int, ThreadTimes]:
 
 
 def cpu_time(*processes: Process) -> float:
-    """Return the total CPU time of processes in seconds, with nanosecond resolution if the kernel supports it."""
-    try:
-        tasks = [task for process in processes for task in Path(f"/proc/{process.pid}/task").iterdir()]
-        return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
-    except FileNotFoundError:
-        return sum(times.user_s + times.system_s for each in processes for times in thread_times(each.pid).values())
+    """Return the total CPU time of processes in seconds, including that of their threads that have exited."""
+    # Python lacks clock_getcpuclockid(). This is how Linux numbers the CPU clock of a process.
+    return sum(time.clock_gettime(~process.pid << 3 | 2) for process in processes)
 
 
 def cpu_usage(processes: Sequence[Process], seconds: float) -> list[float]:

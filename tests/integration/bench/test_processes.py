@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from bench.harness.processes import BenchError, Process, Worker, kill_all, run
+from bench.harness.processes import BenchError, Process, Worker, cpu_time, kill_all, run, wait_until
 from support.command import WAIT_TIMEOUT_S, free_ports
 
 SLEEP = ["sleep", "600"]
@@ -37,6 +37,22 @@ def test_reports_failure(tmp_path: Path, command: list[str], message: str) -> No
 def test_reports_worker_exception(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match=r"status 1: .*TypeError"), Worker(tmp_path / "log", len) as worker:
         worker.receive()
+
+
+def test_cpu_time_includes_threads_that_have_exited(tmp_path: Path) -> None:
+    """Summing over the threads also failed if one of them exited meanwhile."""
+    script = """if True:
+        import pathlib, sys, threading, time
+        def spin():
+            while time.thread_time() < 0.2: pass
+        (thread := threading.Thread(target=spin)).start()
+        thread.join()
+        pathlib.Path(sys.argv[1]).touch()
+        time.sleep(600)
+    """
+    with Process([sys.executable, "-S", "-c", script, str(tmp_path / "done")], tmp_path / "log") as process:
+        wait_until((tmp_path / "done").exists, "the thread", [process])
+        assert cpu_time(process) >= 0.2
 
 
 def test_kills_process_on_timeout(tmp_path: Path) -> None:
