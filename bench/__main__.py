@@ -12,12 +12,11 @@ import click
 
 from bench.harness.options import remove_working_directories
 from bench.harness.processes import SIGNALS, BenchError, kill_all
-from bench.scenarios.apply import apply
 from bench.scenarios.check import check
 from bench.scenarios.clients import clients
 from bench.scenarios.compare import compare
-from bench.scenarios.failover import failover
 from bench.scenarios.floods import floods
+from bench.scenarios.goals import goals
 from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
 from bench.scenarios.profiling import profile
@@ -34,13 +33,12 @@ cli = click.Group(
     help="Benchmark clusters on the loopback interface. The default command is compare.",
     context_settings={"help_option_names": _HELP, "show_default": True},
     commands=[
-        apply,
         catch_up,
         check,
         clients,
         compare,
-        failover,
         floods,
+        goals,
         idle,
         install_zmq_raft,
         log,

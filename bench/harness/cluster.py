@@ -3,21 +3,40 @@
 from __future__ import annotations
 
 import abc
+import asyncio
 import contextlib
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Self
+from typing import Any, NamedTuple, Self
 
 from bench.harness.processes import Process, wait_until
 from support.command import free_ports
 
 HOST = "127.0.0.1"
-#: The value of every `Put`.
+#: The keys that the workloads cycle through, and the value of every write.
+KEYS = [f"key{number:04}" for number in range(1000)]
 VALUE = "a" * 128
 
-#: Writes `VALUE` once.
-Put = Callable[[], Awaitable[object]]
+
+class Calls(NamedTuple):
+    """The operations of a connected asyncio client. Each takes a key. None means that no benchmark needs it."""
+
+    #: Writes `VALUE`.
+    put: Callable[[str], Awaitable[object]]
+    #: A linearizable read.
+    get: Callable[[str], Awaitable[object]] | None = None
+    lock: Callable[[str], contextlib.AbstractAsyncContextManager[object]] | None = None
+    #: Returns the changes of an existing key from now on.
+    watch: Callable[[str], Awaitable[AsyncIterator[object]]] | None = None
+
+
+#: Opens a new connection.
+Connect = Callable[[], contextlib.AbstractAsyncContextManager[Calls]]
+#: Takes a `Connect` and further arguments, and returns what it has measured.
+Workload = Callable[..., Awaitable[Any]]
 
 
 class Cluster(abc.ABC):
@@ -49,9 +68,17 @@ class Cluster(abc.ABC):
         """Describe what must be installed before this system can run, if anything."""
         return None
 
-    def client(self, server: int) -> contextlib.AbstractAsyncContextManager[Put]:
-        """Connect the system's Python client, preferably to the server with this index."""
+    def version(self) -> str:
+        """Return the version of the system and, if that is separate, of its client. Call it while running."""
         raise NotImplementedError
+
+    def client(self, server: int) -> contextlib.AbstractAsyncContextManager[Calls]:
+        """Connect the system's asyncio client, preferably to the server with this index."""
+        raise NotImplementedError
+
+    def drive(self, server: int, workload: Workload, *arguments: object) -> Any:
+        """Run a workload against a server, and return its result. An embedded system runs it inside that server."""
+        return asyncio.run(workload(partial(self.client, server), *arguments))
 
     @contextlib.contextmanager
     def running(self, base: Path) -> Iterator[Self]:
@@ -79,3 +106,10 @@ class Cluster(abc.ABC):
     def log(self, server: int) -> Path:
         """Return the file for the output of a server."""
         return self.directory / f"{server + 1}.out"
+
+
+async def serve_workloads(connection: Connection, calls: Calls) -> None:
+    """Run each ``(workload, *arguments)`` that arrives, and respond with its result: the other end of a `drive`."""
+    while True:
+        workload, *arguments = await asyncio.to_thread(connection.recv)
+        connection.send(await workload(lambda: contextlib.nullcontext(calls), *arguments))

@@ -8,30 +8,44 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 import shutil
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from importlib import metadata
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench.harness.cluster import HOST, VALUE, Cluster, Put
-from bench.harness.processes import Process, Worker
+from bench.harness.cluster import HOST, KEYS, VALUE, Calls, Cluster, Workload, serve_workloads
+from bench.harness.processes import Process, Worker, run
 from support.command import free_ports
+
+_DATA = VALUE.encode()
 
 
 class ThirdParty(Cluster):
     """A system that requires a Python package and, usually, a server executable."""
 
+    #: The client's name on PyPI, and the name under which it is imported.
     package: str
+    module: str
     executable = sys.executable
 
     def missing_dependency(self) -> str | None:
-        if find_spec(self.package) is None:
+        if find_spec(self.module) is None:
             return f"the package {self.package} is not installed"
         return None if self._which() else f"{self.executable} is not installed"
+
+    def version(self) -> str:
+        number = re.findall(r"\d+\.\d+\.\d+", self._version_text())[0]
+        return f"{number} ({self.package} {metadata.version(self.package)})"
+
+    def _version_text(self) -> str:
+        return run([self._which(), "--version"], self.directory / "version.out", 60)
 
     def server(self, index: int, *arguments: object) -> Process:
         return Process([self._which(), *arguments], self.log(index))
@@ -47,7 +61,7 @@ class ThirdParty(Cluster):
 
 class Etcd(ThirdParty):
     name = "etcd"
-    package = "aetcd"
+    package = module = "aetcd"
     executable = "etcd"
 
     def create_servers(self) -> list[Process]:
@@ -80,16 +94,48 @@ class Etcd(ThirdParty):
         return None
 
     @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
+    async def client(self, server: int) -> AsyncIterator[Calls]:
         import aetcd
 
-        async with aetcd.Client(HOST, self.ports[server]) as client:
-            yield lambda: client.put(b"key", VALUE.encode())
+        @contextlib.asynccontextmanager
+        async def lock(key: str) -> AsyncIterator[None]:
+            # Its own context manager enters the block without the lock after a timeout.
+            await (held := client.lock(f"locks/{key}".encode())).acquire(timeout=None)
+            yield
+            await held.release()
+
+        async def watch(key: str) -> AsyncIterator[object]:
+            return aiter(await client.watch(key.encode()))
+
+        # By default, all clients in a process share one connection.
+        async with aetcd.Client(HOST, self.ports[server], options={"grpc.use_local_subchannel_pool": 1}) as client:
+            yield Calls(lambda key: client.put(key.encode(), _DATA), lambda key: client.get(key.encode()), lock, watch)
+
+
+class BlockingEtcd(Etcd):
+    """etcd with the maintained fork of python-etcd3, which cannot be imported into the same process as aetcd."""
+
+    package, module = "etcd-sdk-python", "pyetcd"
+
+    def missing_dependency(self) -> str | None:
+        # `find_leader` uses aetcd.
+        return Etcd().missing_dependency() or super().missing_dependency()
+
+    def blocking_put(self, server: int) -> Callable[[], Callable[[str], object]]:
+        """Return a picklable function that connects a blocking client, and returns its ``put(key)``."""
+        return partial(_blocking_etcd_put, self.ports[server])
+
+
+def _blocking_etcd_put(port: int) -> Callable[[str], object]:
+    import pyetcd
+
+    client = pyetcd.client(HOST, port)
+    return lambda key: client.put(key, _DATA)
 
 
 class Nats(ThirdParty):
     name = "NATS JetStream"
-    package = "nats"
+    package, module = "nats-py", "nats"
     executable = "nats-server"
 
     def create_servers(self) -> list[Process]:
@@ -122,10 +168,10 @@ class Nats(ThirdParty):
         return None
 
     @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
+    async def client(self, server: int) -> AsyncIterator[Calls]:
         async with self._jetstream(server, dont_randomize=True, reconnect_time_wait=0.1) as jetstream:
             bucket = await jetstream.key_value("bench")
-            yield lambda: bucket.put("key", VALUE.encode())
+            yield Calls(lambda key: bucket.put(key, _DATA))
 
     @contextlib.asynccontextmanager
     async def _jetstream(self, server: int, **options: object) -> AsyncIterator[Any]:
@@ -144,7 +190,7 @@ class Nats(ThirdParty):
 
 class ZooKeeper(ThirdParty):
     name = "ZooKeeper"
-    package = "kazoo"
+    package = module = "kazoo"
     executable = "java"
     jar = Path("/usr/share/java/zookeeper.jar")
 
@@ -165,79 +211,84 @@ class ZooKeeper(ThirdParty):
         return [self.server(i, "-cp", self.jar, main, self.directory / f"{i}.cfg") for i in range(self.size)]
 
     def find_leader(self) -> int | None:
-        for index, port in enumerate(self.ports):
-            with contextlib.suppress(OSError), socket.create_connection((HOST, port), 1.0) as connection:
-                connection.sendall(b"srvr")
-                if b"Mode: leader" in connection.makefile("rb").read():
-                    return index
-        return None
+        return next((index for index in range(self.size) if "Mode: leader" in self._status(index)), None)
+
+    def _version_text(self) -> str:
+        return self._status(self.leader())
+
+    def _status(self, server: int) -> str:
+        with contextlib.suppress(OSError), socket.create_connection((HOST, self.ports[server]), 1.0) as connection:
+            connection.sendall(b"srvr")
+            return connection.makefile().read()
+        return ""
 
     @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
+    async def client(self, server: int) -> AsyncIterator[Calls]:
         from kazoo.client import KazooClient
+
+        def start() -> None:
+            client.start(60.0)
+            if not client.exists(KEYS[-1]):
+                for result in [client.create_async(key) for key in KEYS]:
+                    result.get()
+
+        def put(key: str) -> Awaitable[object]:
+            future = asyncio.get_running_loop().create_future()
+            client.set_async(key, _DATA).rawlink(lambda result: _resolve(future, result.exception))
+            return future
 
         logging.getLogger("kazoo").addHandler(logging.NullHandler())
         client = KazooClient(",".join(self.addresses(server)), randomize_hosts=False)
-        await asyncio.to_thread(client.start, 60.0)
-        await asyncio.to_thread(client.ensure_path, "/key")
-
-        def put() -> Awaitable[object]:
-            future = asyncio.get_running_loop().create_future()
-            client.set_async("/key", VALUE.encode()).rawlink(lambda result: _resolve(future, result.exception))
-            return future
-
         try:
-            yield put
+            await asyncio.to_thread(start)
+            yield Calls(put)
         finally:
             await asyncio.to_thread(client.stop)
 
 
 class PySyncObj(ThirdParty):
-    """Embedded peers. The client process replaces one of them."""
+    """Embedded peers, which run the workloads themselves."""
 
     name = "PySyncObj"
-    package = "pysyncobj"
+    package = module = "pysyncobj"
     servers: Sequence[Worker]
 
     def create_servers(self) -> list[Worker]:
         return [Worker(self.log(i), _run_pysyncobj, i, self.addresses(), self.directory) for i in range(self.size)]
 
+    def version(self) -> str:
+        return f"{metadata.version(self.package)} (no fsync)"
+
     def find_leader(self) -> int | None:
-        address = next(server for server in self.servers if server.running).request()
+        address = self.drive(next(i for i, server in enumerate(self.servers) if server.running), _pysyncobj_leader)
         return self.addresses().index(address) if address in self.addresses() else None
 
-    @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
-        self.servers[server].kill()
-        peer, values = _start_pysyncobj(server, self.addresses(), self.directory)
-
-        def put() -> Awaitable[object]:
-            future = asyncio.get_running_loop().create_future()
-            values.set("key", VALUE, callback=lambda _, error: _resolve(future, RuntimeError(error) if error else None))
-            return future
-
-        try:
-            yield put
-        finally:
-            peer.destroy()
+    def drive(self, server: int, workload: Workload, *arguments: object) -> Any:
+        return self.servers[server].request((workload, *arguments))
 
 
-def _start_pysyncobj(index: int, addresses: list[str], directory: Path) -> tuple[Any, Any]:
-    """Start a peer, and return it with its replicated dictionary."""
+#: The peer of this process, once `_run_pysyncobj` has started it.
+_pysyncobj_peer: Any = None
+
+
+async def _run_pysyncobj(connection: Connection, index: int, addresses: list[str], directory: Path) -> None:
     from pysyncobj import SyncObj, SyncObjConf
     from pysyncobj.batteries import ReplDict
 
+    def put(key: str) -> Awaitable[object]:
+        future = asyncio.get_running_loop().create_future()
+        values.set(key, VALUE, callback=lambda _, error: _resolve(future, RuntimeError(error) if error else None))
+        return future
+
+    global _pysyncobj_peer
     own, values = addresses.pop(index), ReplDict()
     files = SyncObjConf(journalFile=str(directory / f"{index}.journal"), fullDumpFile=str(directory / f"{index}.dump"))
-    return SyncObj(own, addresses, files, consumers=[values]), values
+    _pysyncobj_peer = SyncObj(own, addresses, files, consumers=[values])
+    await serve_workloads(connection, Calls(put))
 
 
-def _run_pysyncobj(connection: Connection, index: int, addresses: list[str], directory: Path) -> None:
-    """Run a peer, and respond to each request with the leader's address."""
-    peer, _ = _start_pysyncobj(index, addresses, directory)
-    while True:
-        connection.recv()
-        connection.send(str(peer.getStatus()["leader"]))
+async def _pysyncobj_leader(_: object) -> str:
+    return str(_pysyncobj_peer.getStatus()["leader"])
 
 
 def _resolve(future: asyncio.Future[None], error: BaseException | None) -> None:

@@ -5,19 +5,21 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import zmq
 from zmq.utils import z85
 
-from bench.harness.cluster import HOST, VALUE, Put
+from bench.harness.cluster import HOST, VALUE, Calls, Workload, serve_workloads
 from bench.harness.loadgen import CLIENT_KEYS, SECRET, ZmqCluster
 from bench.harness.processes import Process, Worker
 from support.command import free_ports
-from zmqraft import KeyValue, Peer
+from support.tcp_proxy import Links
+from zmqraft import Client, KeyValue, __version__
 from zmqraft import asyncio as aio
 from zmqraft._accel import EXTENSIONS
 from zmqraft.client import ZmqRaftClient
@@ -55,13 +57,17 @@ class ZmqRaft(ZmqCluster):
         path.write_text(json.dumps({"raft": section | self.settings | settings}, indent=2))
         return path
 
+    def version(self) -> str:
+        return __version__
+
     def blocking_client(self) -> ZmqRaftClient:
         return ZmqRaftClient(self.urls, secret=self.secret, timeout=60.0)
 
     @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
-        async with aio.ZmqRaftClient(self.urls, secret=self.secret, timeout=10) as client:
-            yield lambda: client.request_update(None, VALUE.encode())
+    async def client(self, server: int) -> AsyncIterator[Calls]:
+        data = VALUE.encode()
+        async with aio.ZmqRaftClient(self.urls, secret=self.secret, timeout=60) as client:
+            yield Calls(lambda _: client.request_update(None, data))
 
 
 class EncryptedZmqRaft(ZmqRaft):
@@ -93,10 +99,50 @@ class KeyValueServer(ZmqRaft):
 
     command = (sys.executable, "-m", "zmqraft", "kv", "run")
 
-    @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
-        async with aio.Client(self.urls, secret=self.secret) as client:
-            yield lambda: client.apply(KeyValue.put, "key", VALUE)
+    def client(self, server: int) -> contextlib.AbstractAsyncContextManager[Calls]:
+        return connect(self.urls)
+
+    def blocking_put(self, server: int) -> Callable[[], Callable[[str], object]]:
+        """Return a picklable function that connects a blocking client, and returns its ``put(key)``."""
+        return partial(_blocking_put, self.urls)
+
+
+@contextlib.asynccontextmanager
+async def connect(urls: Sequence[str], timeout: float = 60.0) -> AsyncIterator[Calls]:
+    """Connect to a `KeyValue` store. The client finds the leader by itself."""
+
+    async def watch(key: str) -> AsyncIterator[object]:
+        changes = KeyValue.watch(client, key)
+        await anext(changes)  # the current value
+        return changes
+
+    async with aio.Client(urls, secret=SECRET, timeout=timeout) as client:
+        yield Calls(
+            lambda key: client.apply(KeyValue.put, key, VALUE),
+            lambda key: client.query(KeyValue.get, key),
+            client.lock,
+            watch,
+        )
+
+
+def _blocking_put(urls: Sequence[str]) -> Callable[[str], object]:
+    client = Client(urls, secret=SECRET, timeout=60)
+    return lambda key: client.apply(KeyValue.put, key, VALUE)
+
+
+class ProxiedKeyValueServer(KeyValueServer):
+    """Peers that reach each other through ``links``, which has one TCP proxy for each of them."""
+
+    links: Links
+
+    @contextlib.contextmanager
+    def running(self, base: Path) -> Iterator[Self]:
+        with Links() as self.links, super().running(base):
+            yield self
+
+    def create_servers(self) -> Sequence[Process]:
+        config = self.write_config([f"tcp://{HOST}:{self.links.open(port).port}" for port in self.ports])
+        return [self.server(index, config, "--bind", url) for index, url in enumerate(self.urls)]
 
 
 class Member(NamedTuple):
@@ -135,19 +181,16 @@ class Embedded(ZmqRaft):
 
 
 class EmbeddedKeyValue(Embedded):
-    """Embedded `KeyValue` stores. The client process replaces one of the peers."""
+    """Embedded `KeyValue` stores, whose peers run the workloads themselves."""
 
     def __init__(self) -> None:
         super().__init__(_run_key_value_peer)
 
-    @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Put]:
-        self.servers[server].kill()
-        store = KeyValue()
-        async with self.member(server).async_peer(store) as peer:
-            yield lambda: peer.apply(store.put, "key", VALUE)
+    def drive(self, server: int, workload: Workload, *arguments: object) -> Any:
+        return self.servers[server].request((workload, *arguments))
 
 
-def _run_key_value_peer(connection: Connection, member: Member) -> None:
-    with Peer(member.id, member.peers, KeyValue(), data_dir=member.data_dir, secret=SECRET):
-        connection.poll(None)
+async def _run_key_value_peer(connection: Connection, member: Member) -> None:
+    store = KeyValue()
+    async with member.async_peer(store, timeout=60) as peer:
+        await serve_workloads(connection, Calls(lambda key: peer.apply(store.put, key, VALUE)))

@@ -15,8 +15,10 @@ from bench.__main__ import main
 from bench.harness.processes import python_environment
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import compare
+from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
+from zmqraft import __version__
 
 Bench = Callable[[str], tuple[int, str, str]]
 
@@ -66,9 +68,8 @@ def test_log(bench: Bench) -> None:
 
 
 def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    name, chart = "zmqraft embedded", tmp_path / "speed.svg"
-    systems = {name: compare.systems(None)[name]}
-    monkeypatch.setattr(compare, "systems", lambda _: systems)
+    name, chart = f"zmqraft {__version__}", tmp_path / "speed.svg"
+    monkeypatch.setattr(compare, "SYSTEMS", {"zmqraft {}": EmbeddedKeyValue})
     status, output, errors = bench(f"--rounds 1 --seconds 0.1 --chart {chart}")
     assert status == 0, errors
     assert re.search(rf"^\| {name} .* 0 of \d+ \|$", output, re.M)

@@ -1,0 +1,188 @@
+"""The workloads for `Cluster.drive`. Every system runs the same code, with the same keys and values."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import Connection
+from statistics import median
+from typing import NamedTuple
+
+from bench.harness.cluster import KEYS, Calls, Cluster, Connect
+from bench.harness.latency import after, concurrent_calls
+from bench.harness.processes import BenchError
+
+_TIMEOUT_S = 60.0
+#: The duration of the warm-up, as a fraction of the measurement.
+_WARM_UP = 0.2
+#: The interval between new writes after the leader is killed.
+_PROBE_INTERVAL_S = 0.02
+
+
+def over_keys(operation: Callable[[str], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+    """Return a function that calls an operation with the next key."""
+    keys = itertools.cycle(KEYS)
+    return lambda: operation(next(keys))
+
+
+@contextlib.asynccontextmanager
+async def _writable(connect: Connect) -> AsyncIterator[Calls]:
+    """Connect, and wait until a write succeeds: some systems report a leader before they accept writes."""
+    async with connect() as calls:
+        timed_out = after(_TIMEOUT_S)
+        while True:
+            try:
+                await asyncio.wait_for(calls.put(KEYS[0]), 5.0)
+                break
+            except Exception as error:  # each client library has its own exceptions
+                if timed_out():
+                    raise BenchError(f"no write succeeded within {_TIMEOUT_S:.0f} s: {error!r}") from None
+                await asyncio.sleep(0.1)
+        yield calls
+
+
+async def _rate(call: Callable[[], Awaitable[object]], concurrency: int, seconds: float) -> float:
+    """Return the calls per second after a warm-up. Recording latencies would slow down the fastest clients."""
+
+    async def repeat(deadline: float) -> int:
+        count = 0
+        while not count or time.perf_counter() < deadline:
+            await call()
+            count += 1
+        return count
+
+    for duration in (_WARM_UP * seconds, seconds):
+        started = time.perf_counter()
+        counts = await asyncio.gather(*(repeat(started + duration) for _ in range(concurrency)))
+    return sum(counts) / (time.perf_counter() - started)
+
+
+async def writes_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
+    async with _writable(connect) as calls:
+        return await _rate(over_keys(calls.put), concurrency, seconds)
+
+
+async def reads_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
+    async with _writable(connect) as calls:
+        await asyncio.gather(*map(calls.put, KEYS))
+        return await _rate(over_keys(calls.get), concurrency, seconds)
+
+
+async def write_latency_ms(connect: Connect, seconds: float) -> float:
+    """Return the median latency of sequential writes."""
+    async with _writable(connect) as calls:
+        latencies, _ = await concurrent_calls(over_keys(calls.put), 1, seconds)
+        return median(latencies)
+
+
+async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int = 8) -> float:
+    """Let clients compete for one lock, each on its own connection, and release it at once.
+
+    Every acquisition counts. That favors a lock that is not FIFO, whose holder can take it again without a handoff.
+    """
+
+    async def acquire() -> None:
+        calls = idle.pop()
+        async with calls.lock("lock"):
+            pass
+        idle.append(calls)
+
+    async with contextlib.AsyncExitStack() as stack:
+        idle = [await stack.enter_async_context(_writable(connect)) for _ in range(contenders)]
+        return await _rate(acquire, contenders, seconds)
+
+
+async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) -> float:
+    """Return the median time from the start of a write until the last watcher has it. Each has its own connection."""
+
+    async def consume(changes: AsyncIterator[object]) -> None:
+        async for _ in changes:
+            arrivals.put_nowait(time.perf_counter())
+
+    arrivals: asyncio.Queue[float] = asyncio.Queue()
+    delays: list[float] = []
+    async with contextlib.AsyncExitStack() as stack:
+        writer = await stack.enter_async_context(_writable(connect))
+        for _ in range(watchers):
+            calls = await stack.enter_async_context(connect())
+            stack.callback(asyncio.create_task(consume(await calls.watch(KEYS[0]))).cancel)
+        done = after(seconds)
+        while not delays or not done():
+            # Let the watchers finish with the previous change.
+            await asyncio.sleep(0.02)
+            async with asyncio.timeout(_TIMEOUT_S):
+                started = time.perf_counter()
+                await writer.put(KEYS[0])
+                delays.append(max([await arrivals.get() for _ in range(watchers)]) - started)
+    return median(delays) * 1000
+
+
+def threaded_writes_per_s(
+    _: Connection, connect: Callable[[], Callable[[str], object]], seconds: float, threads: int
+) -> float:
+    """Write from threads that share one blocking client. Runs in a `Worker`."""
+
+    def repeat(deadline: float) -> int:
+        count = 0
+        while not count or time.perf_counter() < deadline:
+            put(next(keys))
+            count += 1
+        return count
+
+    put, keys = connect(), itertools.cycle(KEYS)
+    with ThreadPoolExecutor(threads) as pool:
+        for duration in (_WARM_UP * seconds, seconds):
+            started = time.perf_counter()
+            count = sum(pool.map(repeat, [started + duration] * threads))
+        return count / (time.perf_counter() - started)
+
+
+class Failover(NamedTuple):
+    """What a client saw after the leader was killed."""
+
+    #: The time until the first new write succeeded.
+    seconds: float
+    failed: int
+    attempted: int
+
+
+def kill_leader(cluster: Cluster) -> Failover:
+    """Kill the leader with ten writes in flight through a follower, then start new writes until one succeeds."""
+    leader = cluster.leader()
+    result: Failover = cluster.drive((leader + 1) % cluster.size, _failover, cluster.servers[leader].pid)
+    cluster.servers[leader].kill()
+    return result
+
+
+async def _failover(connect: Connect, leader_pid: int) -> Failover:
+    async def write(is_new: bool) -> bool:
+        try:
+            await put()
+        except Exception:
+            return False
+        if is_new:
+            succeeded_at.append(time.perf_counter())
+        return True
+
+    succeeded_at: list[float] = []
+    async with _writable(connect) as calls:
+        put = over_keys(calls.put)
+        # A new cluster has a leader before its slowest server has started.
+        await concurrent_calls(put, 1, 1.0)
+        writes = [asyncio.create_task(write(False)) for _ in range(10)]
+        await asyncio.sleep(0)
+        killed_at, timed_out = time.perf_counter(), after(_TIMEOUT_S)
+        os.kill(leader_pid, signal.SIGKILL)
+        while not succeeded_at:
+            if timed_out():
+                raise BenchError(f"no write succeeded within {_TIMEOUT_S:.0f} s after the leader was killed")
+            writes.append(asyncio.create_task(write(True)))
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+        done, _ = await asyncio.wait(writes, timeout=_TIMEOUT_S)
+    return Failover(succeeded_at[0] - killed_at, len(writes) - sum(each.result() for each in done), len(writes))
