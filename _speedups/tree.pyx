@@ -4,10 +4,10 @@
 Import it through `zmqraft.replicated.store.tree`.
 """
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
-from cpython.object cimport Py_LT, PyObject, PyObject_RichCompareBool
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.object cimport PyObject
 from cpython.tuple cimport PyTuple_New
-from libc.string cimport memcmp
+from libc.string cimport memcmp, memcpy
 
 cdef extern from *:
     """
@@ -22,90 +22,166 @@ cdef extern from *:
     # Neither checks bounds. Items are borrowed, because changing a reference count dirties a cache line.
     PyObject *zr_item(object tuple, Py_ssize_t index)
     void zr_init_item(object tuple, Py_ssize_t index, PyObject *item)
-    bint PyBytes_CheckExact(PyObject *value)
     void PyObject_GC_UnTrack(PyObject *value)
 
 cdef enum:
     # Same as in the pure-Python fallback.
     _FANOUT = 32
-    _FILL_MIN = _FANOUT >> 2
-
-cdef tuple _EMPTY_LEAF = ((), ())
-
-
-cdef struct _Put:
-    # Whether the path so far is the right edge of the tree. At the end: whether the key is a new maximum.
-    bint appended
-    # The previous value, borrowed from the old tree.
-    PyObject *old
+    _LEAF_SIZE = 479
+    _LONG = 255
 
 
-def get(tuple tree not None, key):
+cdef struct _Field:
+    # A key or a value, borrowed from a bytes object.
+    const char *data
+    Py_ssize_t size
+
+
+cdef struct _Item:
+    # The offsets of its start and its end in a leaf.
+    Py_ssize_t low
+    Py_ssize_t high
+    _Field key
+    _Field value
+
+
+def get(tree, bytes key not None):
     """Return the value of a key, or None if it is missing."""
-    cdef tuple keys, slots
-    cdef Py_ssize_t index
-    keys, slots = tree or _EMPTY_LEAF
-    while len(keys) != len(slots):
-        keys, slots = slots[_bisect(keys, key, True)]
-    index = _bisect(keys, key, False)
-    return slots[index] if index < len(keys) and keys[index] == key else None
+    cdef _Item item
+    cdef tuple keys, children
+    while type(tree) is not bytes:
+        keys, children = tree
+        tree = children[_bisect(keys, key, True)]
+    return _copy(item.value) if _find(tree, key, &item) else None
 
 
-def put(tuple tree not None, key, value):
-    """Return a tree in which the key has this value, and the previous value or None. An existing key object is kept."""
-    cdef _Put state = _Put(True, <PyObject *> None)
-    cdef tuple root = _put(tree or _EMPTY_LEAF, key, value, &state)
-    if len(root[1]) > _FANOUT:
-        root = _split(root, state.appended)
-    return root, <object> state.old
+def put(tree, bytes key not None, bytes value not None):
+    """Return a tree in which the key has this value, and the previous value or None."""
+    cdef _Item item
+    cdef bint appended = True
+    root = _put(tree, key, value, &item, &appended)
+    return _split(root, appended) if _is_overfull(root) else root, _copy(item.value) if item.low < item.high else None
 
 
-def delete(tuple tree not None, key):
+def delete(tree, bytes key not None):
     """Return a tree without the key, and the previous value. If the key is missing, return the same tree and None."""
-    cdef PyObject *old = <PyObject *> None
-    cdef tuple root = _delete(tree or _EMPTY_LEAF, key, &old)
-    keys, slots = root
-    if keys:
-        return root, <object> old
-    return slots[0] if slots else (), <object> old
+    cdef _Item item
+    root = _delete(tree, key, &item)
+    return root if type(root) is bytes or root[0] else root[1][0], _copy(item.value) if item.low < item.high else None
 
 
-def items(tuple tree not None, start=None, stop=None, *, reverse=False):
+def items(tree, bytes start=None, bytes stop=None, *, reverse=False):
     """Iterate lazily over the items with ``start <= key < stop``, in key order. None means no bound."""
-    cdef tuple keys, values
-    cdef Py_ssize_t index
+    cdef _Item item
+    cdef bytes leaf
+    cdef list found
     cdef bint backward = reverse
-    for keys, values in _walk(tree or _EMPTY_LEAF, start, stop, backward):
-        for index in range(len(keys)):
-            if backward:
-                index = len(keys) - 1 - index
-            yield keys[index], values[index]
+    for leaf in _walk(tree, start, stop, backward):
+        item.high = 0
+        if backward:
+            found = []
+            while _next(leaf, &item):
+                found.append((_copy(item.key), _copy(item.value)))
+            yield from reversed(found)
+        else:
+            while _next(leaf, &item):
+                yield _copy(item.key), _copy(item.value)
 
 
-def leaves(tuple tree not None, start=None):
-    """Iterate lazily over the items with ``start <= key``, in key order, as non-empty chunks ``(keys, values)``."""
-    return _walk(tree or _EMPTY_LEAF, start, None, False)
+def leaves(tree, bytes start=None):
+    """Iterate lazily over the items with ``start <= key``, in key order, as non-empty chunks of packed items."""
+    return _walk(tree, start, None, False)
 
 
-cdef inline bint _less(PyObject *left, PyObject *right) except -1:
-    cdef Py_ssize_t left_size, right_size
+def cut(bytes data not None):
+    """Divide packed items into full leaves. Return their first keys and the leaves, or raise ValueError."""
+    cdef _Item item
+    cdef Py_ssize_t low = 0
+    cdef list keys = [], nodes = []
+    item.high = 0
+    while _next(data, &item):
+        if item.low and item.high - low > _LEAF_SIZE:
+            nodes.append(data[low : item.low])
+            low = item.low
+        if item.low == low:
+            keys.append(_copy(item.key))
+    if data:
+        nodes.append(data[low:])
+    return keys, nodes
+
+
+cdef inline _Field _field(bytes data) noexcept:
+    return _Field(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+
+
+cdef inline bytes _copy(_Field field):
+    return PyBytes_FromStringAndSize(field.data, field.size)
+
+
+cdef inline int _compare(_Field left, _Field right) noexcept:
+    cdef int order = memcmp(left.data, right.data, min(left.size, right.size))
+    return order or (left.size > right.size) - (left.size < right.size)
+
+
+cdef inline Py_ssize_t _packed_size(_Field field) noexcept:
+    return field.size + (1 if field.size < _LONG else 5)
+
+
+cdef inline char *_pack(char *target, _Field field) noexcept:
+    """Write a key or value, and return its end."""
+    cdef int index
+    target[0] = <char> min(field.size, <Py_ssize_t> _LONG)
+    if field.size >= _LONG:
+        for index in range(4):
+            target += 1
+            target[0] = <char> (field.size >> (24 - 8 * index))
+    memcpy(target + 1, field.data, field.size)
+    return target + 1 + field.size
+
+
+cdef inline Py_ssize_t _read(_Field leaf, Py_ssize_t offset, _Field *field) except -1:
+    """Set ``field`` to the key or value at an offset, and return its end."""
+    cdef const unsigned char *head = <const unsigned char *> leaf.data + offset
+    cdef size_t size = head[0] if offset < leaf.size else 0
+    offset += 5 if size == _LONG else 1
+    if size == _LONG and offset <= leaf.size:
+        size = <size_t> head[1] << 24 | <size_t> head[2] << 16 | <size_t> head[3] << 8 | head[4]
+    if offset > leaf.size or size > <size_t> (leaf.size - offset):
+        raise ValueError("the last item is incomplete")
+    field[0] = _Field(leaf.data + offset, size)
+    return offset + size
+
+
+cdef inline bint _next(bytes leaf, _Item *item) except -1:
+    """Advance to the item at ``item.high``. Return False at the end of the leaf."""
+    cdef _Field data = _field(leaf)
+    item.low = item.high
+    if item.low >= data.size:
+        return False
+    item.high = _read(data, _read(data, item.low, &item.key), &item.value)
+    return True
+
+
+cdef bint _find(bytes leaf, bytes key, _Item *item) except -1:
+    """Set ``item`` to that of a key, and return True. If it is missing, set both offsets to its place."""
     cdef int order
-    if not (PyBytes_CheckExact(left) and PyBytes_CheckExact(right)):
-        return PyObject_RichCompareBool(<object> left, <object> right, Py_LT)
-    left_size = PyBytes_GET_SIZE(<object> left)
-    right_size = PyBytes_GET_SIZE(<object> right)
-    order = memcmp(PyBytes_AS_STRING(<object> left), PyBytes_AS_STRING(<object> right), min(left_size, right_size))
-    return order < 0 if order else left_size < right_size
+    item.high = 0
+    while _next(leaf, item):
+        order = _compare(item.key, _field(key))
+        if order == 0:
+            return True
+        if order > 0:
+            break
+    item.high = item.low
+    return False
 
 
-cdef Py_ssize_t _bisect(tuple keys, key, bint right) except -1:
+cdef Py_ssize_t _bisect(tuple keys, bytes key, bint right) except -1:
     """Like `bisect.bisect_right` or `bisect.bisect_left`."""
     cdef Py_ssize_t low = 0, high = len(keys), middle
-    cdef PyObject *other
     while low < high:
         middle = (low + high) >> 1
-        other = zr_item(keys, middle)
-        if (not _less(<PyObject *> key, other)) if right else _less(other, <PyObject *> key):
+        if _compare(_field(<bytes> zr_item(keys, middle)), _field(key)) < <int> right:
             low = middle + 1
         else:
             high = middle
@@ -119,93 +195,131 @@ cdef inline tuple _untracked(tuple value):
     return value
 
 
-cdef inline tuple _node(tuple keys, tuple slots):
-    return _untracked((_untracked(keys), _untracked(slots)))
+cdef inline tuple _inner(tuple keys, tuple children):
+    return _untracked((_untracked(keys), _untracked(children)))
 
 
-cdef tuple _edit(tuple source, Py_ssize_t low, Py_ssize_t high, PyObject *item):
-    """Return ``source[:low] + (item,) + source[high:]``, without the item if it is NULL. Bounds are not checked."""
-    cdef Py_ssize_t index, size = len(source), shift = low - high + (item != NULL)
-    cdef tuple result = PyTuple_New(size + shift)
-    for index in range(low):
-        zr_init_item(result, index, zr_item(source, index))
-    if item != NULL:
-        zr_init_item(result, low, item)
-    for index in range(high, size):
-        zr_init_item(result, index + shift, zr_item(source, index))
+cdef tuple _replace(tuple source, Py_ssize_t position, item):
+    """Return a copy with another item at a position."""
+    cdef Py_ssize_t index, size = len(source)
+    cdef tuple result = PyTuple_New(size)
+    for index in range(size):
+        zr_init_item(result, index, <PyObject *> item if index == position else zr_item(source, index))
     return result
 
 
-cdef tuple _put(tuple node, key, value, _Put *state):
-    cdef tuple keys, slots, child
-    cdef Py_ssize_t index
-    keys, slots = node
-    cdef bint leaf = len(keys) == len(slots)
-    index = _bisect(keys, key, not leaf)
-    state.appended &= index == len(keys)
-    if leaf:
-        if index < len(keys) and keys[index] == key:
-            state.old = zr_item(slots, index)
-            return _node(keys, _edit(slots, index, index + 1, <PyObject *> value))
-        return _node(_edit(keys, index, index, <PyObject *> key), _edit(slots, index, index, <PyObject *> value))
-    child = _put(slots[index], key, value, state)
-    if len(child[1]) > _FANOUT:
-        return _splice(node, index, index + 1, _split(child, state.appended))
-    return _node(keys, _edit(slots, index, index + 1, <PyObject *> child))
+cdef inline bint _is_overfull(node) except -1:
+    cdef _Item item
+    if type(node) is not bytes:
+        return len(<tuple> (<tuple> node)[1]) > _FANOUT
+    item.high = 0
+    return len(<bytes> node) > _LEAF_SIZE and _next(node, &item) and item.high < len(<bytes> node)
 
 
-cdef tuple _delete(tuple node, key, PyObject **old):
-    """Return the new node, which may be underfull. Set ``old`` to the previous value, borrowed from the old tree."""
-    cdef tuple keys, slots, child
-    cdef Py_ssize_t index
-    keys, slots = node
-    if len(keys) == len(slots):
-        index = _bisect(keys, key, False)
-        if index == len(keys) or keys[index] != key:
-            return node
-        old[0] = zr_item(slots, index)
-        return _node(_edit(keys, index, index + 1, NULL), _edit(slots, index, index + 1, NULL))
-    index = _bisect(keys, key, True)
-    child = _delete(slots[index], key, old)
-    if old[0] == <PyObject *> None:
+cdef inline bint _is_underfull(node) except -1:
+    return len(node) < _LEAF_SIZE >> 2 if type(node) is bytes else len(node[1]) < _FANOUT >> 2
+
+
+cdef bytes _put_in_leaf(bytes leaf, bytes key, bytes value, _Item *item):
+    cdef _Field data = _field(leaf)
+    _find(leaf, key, item)
+    cdef Py_ssize_t rest = data.size - item.high
+    cdef bytes result = PyBytes_FromStringAndSize(
+        NULL, item.low + _packed_size(_field(key)) + _packed_size(_field(value)) + rest
+    )
+    cdef char *target = PyBytes_AS_STRING(result)
+    memcpy(target, data.data, item.low)
+    memcpy(_pack(_pack(target + item.low, _field(key)), _field(value)), data.data + item.high, rest)
+    return result
+
+
+cdef _put(node, bytes key, bytes value, _Item *item, bint *appended):
+    """Return the new node, which may be overfull. Set ``item`` as in `_find`, borrowed from the old tree.
+
+    ``appended`` is whether the path so far is the right edge of the tree. At the end: whether the key is a new maximum.
+    """
+    cdef tuple keys, children
+    if type(node) is bytes:
+        child = _put_in_leaf(node, key, value, item)
+        appended[0] &= item.low == len(<bytes> node)
+        return child
+    keys, children = node
+    cdef Py_ssize_t index = _bisect(keys, key, True)
+    appended[0] &= index == len(keys)
+    child = _put(children[index], key, value, item, appended)
+    if _is_overfull(child):
+        return _splice(node, index, index + 1, _split(child, appended[0]))
+    return _inner(keys, _replace(children, index, child))
+
+
+cdef _delete(node, bytes key, _Item *item):
+    """Return the new node, which may be underfull. Set ``item`` as in `_find`, borrowed from the old tree."""
+    cdef tuple keys, children
+    if type(node) is bytes:
+        return node[: item.low] + node[item.high :] if _find(node, key, item) else node
+    keys, children = node
+    cdef Py_ssize_t index = _bisect(keys, key, True)
+    child = _delete(children[index], key, item)
+    if item.low == item.high:
         return node
-    if len(child[1]) >= _FILL_MIN:
-        return _node(keys, _edit(slots, index, index + 1, <PyObject *> child))
+    if not _is_underfull(child):
+        return _inner(keys, _replace(children, index, child))
     if index == 0:
-        return _splice(node, 0, 2, _merge(child, keys[0], slots[1]))
-    return _splice(node, index - 1, index + 1, _merge(slots[index - 1], keys[index - 1], child))
+        return _splice(node, 0, 2, _merge(child, keys[0], children[1]))
+    return _splice(node, index - 1, index + 1, _merge(children[index - 1], keys[index - 1], child))
 
 
-cdef tuple _split(tuple node, bint appended):
-    cdef tuple keys, slots
-    keys, slots = node
-    cdef Py_ssize_t inner = len(slots) - len(keys)
-    cdef Py_ssize_t cut = len(slots) - 1 - inner if appended else len(slots) // 2
-    return _node((keys[cut - inner],), (_node(keys[: cut - inner], slots[:cut]), _node(keys[cut:], slots[cut:])))
+cdef tuple _split(node, bint appended):
+    cdef _Item item
+    cdef tuple keys, children
+    cdef Py_ssize_t size, count
+    if type(node) is bytes:
+        item.high, size = 0, len(node)
+        while _next(node, &item):
+            if item.high == size or (item.low and not appended and item.low + item.high >= size):
+                break
+        return _inner((_copy(item.key),), (node[: item.low], node[item.low :]))
+    keys, children = node
+    count = len(children) - 2 if appended else len(children) // 2
+    left, right = _inner(keys[: count - 1], children[:count]), _inner(keys[count:], children[count:])
+    return _inner((keys[count - 1],), (left, right))
 
 
-cdef tuple _merge(tuple left, separator, tuple right):
-    between = () if len(left[0]) == len(left[1]) else (separator,)
-    cdef tuple node = _node(left[0] + between + right[0], left[1] + right[1])
-    return _split(node, False) if len(node[1]) > _FANOUT else ((), (node,))
+cdef tuple _merge(left, separator, right):
+    node = left + right if type(left) is bytes else _inner(left[0] + (separator,) + right[0], left[1] + right[1])
+    return _split(node, False) if _is_overfull(node) else ((), (node,))
 
 
 cdef tuple _splice(tuple node, Py_ssize_t low, Py_ssize_t high, tuple parent):
     cdef tuple keys, children
     keys, children = node
-    return _node(keys[:low] + parent[0] + keys[high - 1 :], children[:low] + parent[1] + children[high:])
+    return _inner(keys[:low] + parent[0] + keys[high - 1 :], children[:low] + parent[1] + children[high:])
 
 
-def _walk(tuple node, start, stop, bint reverse):
-    cdef tuple keys, slots
-    cdef Py_ssize_t low, high, index, step
-    keys, slots = node
-    high = len(keys) if stop is None else _bisect(keys, stop, False)
-    low = 0 if start is None else _bisect(keys, start, len(keys) != len(slots))
-    if len(keys) == len(slots):
-        if low < high:
-            yield keys[low:high], slots[low:high]
-        return
+cdef bytes _slice(bytes leaf, bytes start, bytes stop):
+    """Return the part of a leaf within the bounds."""
+    cdef _Item item
+    cdef Py_ssize_t low = 0
+    if start is not None:
+        _find(leaf, start, &item)
+        low = item.low
+    if stop is None:
+        return leaf[low:] if low else leaf
+    _find(leaf, stop, &item)
+    return leaf[low : item.low]
+
+
+def _walk(node, bytes start, bytes stop, bint reverse):
+    cdef tuple keys, children = (node,)
+    cdef Py_ssize_t low = 0, high = 0, index, step
+    if type(node) is not bytes:
+        keys, children = node
+        low = 0 if start is None else _bisect(keys, start, True)
+        high = len(keys) if stop is None else _bisect(keys, stop, False)
     for step in range(high + 1 - low):
         index = high - step if reverse else low + step
-        yield from _walk(slots[index], start if index == low else None, stop if index == high else None, reverse)
+        child = children[index]
+        if type(child) is not bytes:
+            yield from _walk(child, start if index == low else None, stop if index == high else None, reverse)
+        elif part := _slice(child, start if index == low else None, stop if index == high else None):
+            yield part

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import ModuleType
 from typing import Any
@@ -16,15 +16,17 @@ from hypothesis import strategies as st
 
 from support.builds import COMPILED, build_module
 from zmqraft.replicated.store import _tree
-from zmqraft.replicated.store._tree import _FANOUT, _FILL_MIN, EMPTY
+from zmqraft.replicated.store._tree import _FANOUT, _LEAF_SIZE, EMPTY
 
+#: A leaf holds four of these.
+VALUE = bytes(100)
 #: Enough keys for three levels, so that inner nodes split and merge.
-SIZE = 3 * _FANOUT**2
-NUMBERS = st.integers(-1, SIZE)
+SIZE = 16 * _FANOUT
+NUMBERS = st.integers(0, SIZE)
+#: Sizes on both sides of the limits for a short size and for a leaf.
+VALUE_SIZES = [0, 20, 100, 254, 255, _LEAF_SIZE, 70_000]
 #: Each puts or deletes a range of keys, because single operations would rarely change the shape of a tree.
-RUNS = st.tuples(st.booleans(), NUMBERS, NUMBERS, st.sampled_from([1, 1, 2, 7, 100]))
-#: The bytes keys differ in length, are prefixes of each other, and have NUL and high bytes.
-KEY_TYPES = st.sampled_from([int, lambda number: (number + 1).to_bytes(2, "little").removesuffix(b"\0")])
+RUNS = st.tuples(st.none() | st.sampled_from(VALUE_SIZES[:-1]), NUMBERS, NUMBERS, st.sampled_from([1, 1, 2, 7, 100]))
 
 
 @pytest.fixture(scope="session")
@@ -32,67 +34,80 @@ def tree(build: str) -> ModuleType:
     return build_module("tree", build)
 
 
-def filled(tree: ModuleType, keys: Any) -> Any:
+def key_of(number: int) -> bytes:
+    return number.to_bytes(2)
+
+
+def odd_key_of(number: int) -> bytes:
+    """These keys differ in length, are prefixes of each other, and have NUL and high bytes. One is empty."""
+    return number.to_bytes(2, "little").rstrip(b"\0") + bytes(300 * (number % 100 == 99))
+
+
+def filled(tree: ModuleType, numbers: Iterable[int]) -> Any:
     root = EMPTY
-    for key in keys:
-        root, _ = tree.put(root, key, b"value")
+    for number in numbers:
+        root, _ = tree.put(root, key_of(number), VALUE)
     return root
+
+
+def built(tree: ModuleType, model: dict[bytes, bytes]) -> Any:
+    return _tree.build(*tree.cut(b"".join(_tree._pack(field) for item in sorted(model.items()) for field in item)))
 
 
 def nodes(node: Any) -> Iterator[Any]:
     yield node
-    if len(node[0]) != len(node[1]):
+    if type(node) is tuple:
         for child in node[1]:
             yield from nodes(child)
 
 
 def checked_height(node: Any, low: Any = None, high: Any = None) -> int:
     """Assert the invariants of a node whose keys must be within these bounds."""
-    keys, slots = node
+    keys = [key for key, _ in _tree.items(node)] if type(node) is bytes else node[0]
     assert keys
-    assert len(slots) <= _FANOUT
     assert all(left < right for left, right in pairwise(keys))
     assert low is None or low <= keys[0]
     assert high is None or keys[-1] < high
-    assert high is None or len(slots) >= _FILL_MIN, "only the right edge may be underfull"
-    if len(keys) == len(slots):
+    if type(node) is bytes:
         return 1
+    assert len(node[1]) <= _FANOUT
+    assert high is None or len(node[1]) >= _FANOUT // 4, "only the right edge may be underfull"
     bounds = pairwise([low, *keys, high])
-    (height,) = {checked_height(child, *bound) for child, bound in zip(slots, bounds, strict=True)}
+    (height,) = {checked_height(child, *bound) for child, bound in zip(node[1], bounds, strict=True)}
     return height + 1
 
 
 @settings(max_examples=40)
-@given(key_type=KEY_TYPES, size=NUMBERS, runs=st.lists(RUNS, min_size=1, max_size=6))
-def test_every_version_matches_dict(tree: ModuleType, key_type: Any, size: int, runs: list[Any]) -> None:
-    model = dict.fromkeys(sorted(map(key_type, range(size))), b"")
-    root = _tree.build(list(model), list(model.values()))
+@given(to_key=st.sampled_from([key_of, odd_key_of]), size=NUMBERS, runs=st.lists(RUNS, min_size=1, max_size=6))
+def test_every_version_matches_dict(tree: ModuleType, to_key: Any, size: int, runs: list[Any]) -> None:
+    model = dict.fromkeys(map(to_key, range(size)), VALUE)
+    root = built(tree, model)
     versions = [(root, dict(model))]
-    for version, (is_put, first, last, step) in enumerate(runs):
-        for key in map(key_type, range(first, last, step if first < last else -step)):
+    for version, (value_size, first, last, step) in enumerate(runs):
+        for key in map(to_key, range(first, last, step if first < last else -step)):
             expected = model.pop(key, None)
             assert tree.get(root, key) == expected
-            if is_put:
-                model[key] = f"{version} {key}".encode()
-            root, old = tree.put(root, key, model[key]) if is_put else tree.delete(root, key)
+            if value_size is not None:
+                model[key] = (bytes([version, *key]) * value_size)[:value_size]
+            root, old = tree.delete(root, key) if value_size is None else tree.put(root, key, model[key])
             assert old == expected
         versions.append((root, dict(model)))
     for root, model in versions:
         assert list(tree.items(root)) == sorted(model.items())
-        assert checked_height(root) if model else root is EMPTY
+        assert checked_height(root) if model else root == EMPTY
 
 
-@given(size=NUMBERS, start=st.none() | NUMBERS, stop=st.none() | NUMBERS)
-def test_ranges_match_sorted(tree: ModuleType, size: int, start: int | None, stop: int | None) -> None:
-    model = {key: b"%d" % key for key in range(0, size, 2)}
-    root = _tree.build(list(model), list(model.values()))
+@given(size=NUMBERS, start=st.none() | NUMBERS.map(key_of), stop=st.none() | NUMBERS.map(key_of))
+def test_ranges_match_sorted(tree: ModuleType, size: int, start: bytes | None, stop: bytes | None) -> None:
+    model = {key_of(number): b"%100d" % number for number in range(0, size, 2)}
+    root = built(tree, model)
     rest = [item for item in model.items() if start is None or start <= item[0]]
     expected = [item for item in rest if stop is None or item[0] < stop]
     assert list(tree.items(root, start, stop)) == expected
     assert list(tree.items(root, start, stop, reverse=True)) == expected[::-1]
     chunks = list(tree.leaves(root, start))
-    assert [item for chunk in chunks for item in zip(*chunk, strict=True)] == rest
-    assert all(keys for keys, _ in chunks)
+    assert list(tree.items(b"".join(chunks))) == rest
+    assert all(chunks)
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -101,76 +116,84 @@ def test_first_item_visits_one_path(tree: ModuleType, reverse: bool) -> None:
     # Visiting any of the other children would raise.
     poison = (None,) * len(keys)
     root = (keys, poison + children[-1:] if reverse else children[:1] + poison)
-    assert next(tree.items(root, reverse=reverse))[0] == (SIZE - 1 if reverse else 0)
+    assert next(tree.items(root, reverse=reverse))[0] == key_of(SIZE - 1 if reverse else 0)
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random"])
 def test_shrinks_with_deletions(tree: ModuleType, order: str, seed: int) -> None:
-    keys = sorted(range(SIZE), reverse=order == "descending")
+    numbers = sorted(range(SIZE), reverse=order == "descending")
     if order == "random":
-        random.Random(seed).shuffle(keys)
-    root = filled(tree, keys)
+        random.Random(seed).shuffle(numbers)
+    root = filled(tree, numbers)
     assert checked_height(root) == 3
-    for count, key in enumerate(keys):
+    for count, number in enumerate(numbers):
         if count % 50 == 0:
             checked_height(root)
-        root, old = tree.delete(root, key)
-        assert old == b"value"
-    assert root is EMPTY
+            assert max(map(len, tree.leaves(root))) <= _LEAF_SIZE
+        root, old = tree.delete(root, key_of(number))
+        assert old == VALUE
+    assert root == EMPTY
 
 
 def test_appends_leave_full_leaves(tree: ModuleType) -> None:
-    assert {len(keys) for keys, _ in tree.leaves(filled(tree, range(SIZE)))} == {_FANOUT}
+    root = filled(tree, range(SIZE))
+    assert list(tree.leaves(root)) == tree.cut(b"".join(tree.leaves(root)))[1]
 
 
 def test_descending_puts_behind_full_leaf_keep_leaves_filled(tree: ModuleType) -> None:
-    checked_height(filled(tree, [*range(_FANOUT), *range(SIZE, _FANOUT, -1)]))
+    assert len(list(tree.leaves(filled(tree, [*range(4), *range(SIZE, 4, -1)])))) <= SIZE // 2
 
 
-def test_put_copies_one_path_and_keeps_key_object(tree: ModuleType) -> None:
-    key = 10**30
-    before = filled(tree, [*range(SIZE), key])
-    after, _ = tree.put(before, int(str(key)), b"new")
-    assert next(tree.items(after, key))[0] is key
+def test_put_copies_one_path(tree: ModuleType) -> None:
+    before = filled(tree, range(SIZE))
+    after, _ = tree.put(before, key_of(7), b"new")
     assert len({*map(id, nodes(after))} - {*map(id, nodes(before))}) == checked_height(after)
+
+
+def test_neighbors_of_large_value_stop_copying_it(tree: ModuleType) -> None:
+    root, _ = tree.put(filled(tree, range(4)), key_of(1), large := bytes(VALUE_SIZES[-1]))
+    for number in (0, 2):
+        root, _ = tree.put(root, key_of(number), VALUE)
+    assert list(tree.items(max(tree.leaves(root), key=len))) == [(key_of(1), large)]
 
 
 @pytest.mark.parametrize("size", [0, 1, SIZE])
 def test_deleting_missing_key_returns_same_tree(tree: ModuleType, size: int) -> None:
     root = filled(tree, range(size))
-    same, old = tree.delete(root, -1)
+    same, old = tree.delete(root, b"missing")
     assert same is root
     assert old is None
 
 
-def test_rejects_key_of_other_type(tree: ModuleType) -> None:
+@pytest.mark.parametrize("item", [(1, b"value"), (b"key", "value"), (b"key", None)])
+def test_rejects_other_types(tree: ModuleType, item: tuple[Any, Any]) -> None:
     with pytest.raises(TypeError):
-        tree.put(filled(tree, [b"key"]), 1, b"value")
+        tree.put(EMPTY, *item)
 
 
-def test_build_rejects_unequal_lengths() -> None:
-    with pytest.raises(ValueError, match="2 keys and 1 values"):
-        _tree.build([1, 2], [b"value"])
+def test_cut_rejects_incomplete_item(tree: ModuleType) -> None:
+    data, _ = tree.put(EMPTY, b"key", bytes(300))
+    for incomplete in [b"\xff" * 9, *(data[:size] for size in range(1, len(data)))]:
+        with pytest.raises(ValueError, match="incomplete"):
+            tree.cut(incomplete)
 
 
-def test_releases_keys_and_values(tree: ModuleType) -> None:
-    keys = [b"key %d" % number for number in range(SIZE)]
-    before = [sys.getrefcount(key) for key in keys]
-    root = EMPTY
-    for index in [*range(SIZE), *range(SIZE)]:
-        root = tree.put(root, keys[index], keys[index])[0]
-    for index in range(SIZE - 100):
-        root = tree.delete(root, keys[index])[0]
-    assert len(list(tree.items(root))) == 100
+def test_releases_leaves(tree: ModuleType) -> None:
+    root = filled(tree, range(SIZE))
+    leaves = [node for node in nodes(root) if type(node) is bytes]
+    for number in range(0, SIZE, 7):
+        root = tree.delete(tree.put(root, key_of(number), VALUE * 2)[0], key_of(number + 1))[0]
+    assert list(tree.items(root))
     del root
-    assert [sys.getrefcount(key) for key in keys] == before
+    copies = [bytes(bytearray(leaf)) for leaf in leaves]
+    assert [*map(sys.getrefcount, leaves)] == [*map(sys.getrefcount, copies)]
 
 
 def test_garbage_collector_untracks_all_nodes(tree: ModuleType) -> None:
-    root = _tree.build(range(0, 2 * SIZE, 2), [b"value"] * SIZE)
-    for key in range(1, SIZE, 2):
-        root, _ = tree.put(root, key, b"value")
-    parts = [part for node in nodes(root) for part in (node, *node)]
+    root = built(tree, dict.fromkeys(map(key_of, range(0, 2 * SIZE, 2)), VALUE))
+    for number in range(1, SIZE, 2):
+        root, _ = tree.put(root, key_of(number), VALUE)
+    parts = [part for node in nodes(root) if type(node) is tuple for part in (node, *node)]
     # In the worst case, a collection untracks only one level of tuples, and each node has two.
     for _ in range(2 * checked_height(root)):
         if any(map(gc.is_tracked, parts)):
@@ -180,9 +203,14 @@ def test_garbage_collector_untracks_all_nodes(tree: ModuleType) -> None:
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_builds_make_same_nodes(build: str, seed: int) -> None:
-    keys = [*range(SIZE // 2), *random.Random(seed).choices(range(SIZE), k=SIZE)]
-    modules = [_tree, build_module("tree", build)]
-    roots = [filled(module, keys) for module in modules]
+    choices = random.Random(seed).choices
+    keys = [*map(key_of, range(SIZE // 2)), *map(odd_key_of, choices(range(SIZE), k=SIZE))]
+    values = map(bytes, choices(VALUE_SIZES, [9, 9, 9, 2, 2, 2, 1], k=len(keys)))
+    modules, roots = [_tree, build_module("tree", build)], [EMPTY, EMPTY]
+    for key, value in zip(keys, values, strict=True):
+        roots = [module.put(root, key, value)[0] for module, root in zip(modules, roots, strict=True)]
+    data = b"".join(_tree.leaves(roots[0]))
+    assert modules[0].cut(data) == modules[1].cut(data)
     for key in reversed(keys):
         assert roots[0] == roots[1]
         roots = [module.delete(root, key)[0] for module, root in zip(modules, roots, strict=True)]

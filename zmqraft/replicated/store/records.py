@@ -43,7 +43,9 @@ _NUMBER_SIZE: Final = 6
 _HEAD_SIZE: Final = 32
 _SPLICE_SIZE_MIN: Final = 512
 #: Approximate size of a part of a snapshot, in bytes.
-_PART_SIZE: Final = 256 * 1024
+_PART_SIZE: Final = 128 * 1024
+#: In a snapshot, this and the name of an ordered space name the keys by sequence number.
+_ORDER: Final = "#order."
 _MASK: Final = 2**32 - 1
 
 
@@ -87,14 +89,14 @@ class Space(NamedTuple):
         if data is None:
             records, old = tree.delete(records, key)
             if order is not None and old is not None:
-                order, _old_key = tree.delete(order, int.from_bytes(old[-_NUMBER_SIZE:]))
+                order, _old_key = tree.delete(order, old[-_NUMBER_SIZE:])
         else:
             if order is not None:
                 if (old := tree.get(records, key)) is not None:
                     data += old[-_NUMBER_SIZE:]
                 else:
-                    order, _old_key = tree.put(order, next_number, key)
-                    data += next_number.to_bytes(_NUMBER_SIZE)
+                    order, _old_key = tree.put(order, number := next_number.to_bytes(_NUMBER_SIZE), key)
+                    data += number
                     next_number += 1
             records, old = tree.put(records, key, data)
             length, size, checksum = length + 1, size + len(key) + len(data), checksum + crc32(data, seed)
@@ -218,20 +220,18 @@ class Store(NamedTuple):
         if after is None:
             spaces = {name: (space.order is not None, *space[2:]) for name, space in self.spaces.items()}
             yield msgpack.packb((spaces, *self[1:]))
+        trees = {name: space.records for name, space in self.spaces.items()}
+        trees |= {_ORDER + name: space.order for name, space in self.spaces.items() if space.order}
         first_name, last_key = after or ("", b"")
-        for name in sorted(name for name in self.spaces if name >= first_name):
-            keys: list[bytes] = []
-            records: list[bytes] = []
-            size = 0
-            for key, record in tree.items(self.spaces[name].records, last_key + b"\0" if name == first_name else None):
-                keys.append(key)
-                records.append(record)
-                size += len(key) + len(record)
-                if size >= _PART_SIZE:
-                    yield msgpack.packb((name, keys, records))
-                    keys, records, size = [], [], 0
-            if keys:
-                yield msgpack.packb((name, keys, records))
+        for name in sorted(name for name in trees if name >= first_name):
+            data = bytearray()
+            for leaf in tree.leaves(trees[name], last_key + b"\0" if name == first_name else None):
+                data += leaf
+                if len(data) >= _PART_SIZE:
+                    yield msgpack.packb((name, data, crc32(data)))
+                    data.clear()
+            if data:
+                yield msgpack.packb((name, data, crc32(data)))
 
 
 def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
@@ -253,6 +253,31 @@ def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
     return 0
 
 
+class _LoadedTree:
+    """The items of one tree that a `SnapshotLoader` has received."""
+
+    def __init__(self) -> None:
+        self.length = self.checksum = 0
+        self._keys: list[bytes] = []
+        self._leaves: list[bytes] = []
+
+    def add(self, data: bytes, *, has_records: bool) -> bytes:
+        """Add packed items, and return the last key."""
+        keys, leaves = tree.cut(data)
+        self._keys += keys
+        self._leaves += leaves
+        if has_records:
+            checksums = [crc32(record, crc32(key)) for key, record in tree.items(data)]
+            self.length += len(checksums)
+            self.checksum += sum(checksums)
+        else:
+            self.length += sum(1 for _ in tree.items(data))
+        return next(tree.items(leaves[-1], reverse=True))[0]
+
+    def build(self) -> tree.Tree:
+        return tree.build(self._keys, self._leaves)
+
+
 class SnapshotLoader:
     """Builds a store from the output of `Store.parts`, and verifies its checksums."""
 
@@ -262,7 +287,7 @@ class SnapshotLoader:
         # An array is allocated before its items arrive, so a corrupt length must not be trusted.
         self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=_PART_SIZE)
         self._header: tuple[Any, ...] = ()
-        self._records: defaultdict[str, tuple[list[bytes], list[bytes]]] = defaultdict(lambda: ([], []))
+        self._trees: defaultdict[str, _LoadedTree] = defaultdict(_LoadedTree)
 
     def feed(self, data: bytes) -> None:
         """Add the next bytes. Raises CorruptionError."""
@@ -272,11 +297,11 @@ class SnapshotLoader:
                 if self.cursor is None:
                     self._header, self.cursor = part, ("", b"")
                     continue
-                name, keys, records = part
-                self._records[name][0].extend(keys)
-                self._records[name][1].extend(records)
-                self.cursor = (name, keys[-1])
-        except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
+                name, data, checksum = part
+                if crc32(data) != checksum:
+                    raise ValueError(f"a part of {name} does not match its checksum")
+                self.cursor = (name, self._trees[name].add(data, has_records=not name.startswith(_ORDER)))
+        except (ValueError, TypeError, AttributeError, LookupError, msgpack.UnpackException) as error:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 
     def finish(self) -> Store:
@@ -292,24 +317,10 @@ class SnapshotLoader:
     def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
         if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**_NUMBER_SIZE:
             raise ValueError("invalid header of a space")
-        keys, records = self._records.pop(name, ([], []))
-        space = Space(tree.build(keys, records), _order_of(keys, records) if is_ordered else None, *fields)
-        checksum = sum(crc32(record, crc32(key)) for key, record in zip(keys, records, strict=True)) & _MASK
-        if (len(keys), checksum) != (space.length, space.checksum):
+        records, order = self._trees[name], self._trees[_ORDER + name]
+        space = Space(records.build(), order.build() if is_ordered else None, *fields)
+        if (records.length, records.checksum & _MASK) != (space.length, space.checksum):
             raise CorruptionError(f"the records of {name} in the snapshot do not match their checksum")
+        if order.length != (records.length if is_ordered else 0):
+            raise CorruptionError(f"the insertion order of {name} in the snapshot is incomplete")
         return space
-
-
-def _order_of(keys: list[bytes], records: list[bytes]) -> tree.Tree:
-    # One sort of a million numbers would hold the GIL for longer than an election timeout.
-    buckets: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
-    for key, record in zip(keys, records, strict=True):
-        number = int.from_bytes(record[-_NUMBER_SIZE:])
-        buckets[number >> 14][number] = key
-    numbers: list[int] = []
-    ordered: list[bytes] = []
-    for high in sorted(buckets):
-        bucket = buckets.pop(high)
-        numbers += (run := sorted(bucket))
-        ordered += map(bucket.__getitem__, run)
-    return tree.build(numbers, ordered)
