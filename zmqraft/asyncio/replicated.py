@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -20,6 +21,8 @@ from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.requests import Call, CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
+
+logger = logging.getLogger(__name__)
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -183,11 +186,22 @@ class Peer(PeerBase, _AsyncCaller):
     async def lifespan(self, _: object) -> AsyncIterator[None]:
         """Run the peer for the lifetime of an ASGI application: ``FastAPI(lifespan=peer.lifespan)``.
 
+        If the peer fails, as after a disk error, this sends SIGTERM to its own process. The server then shuts down
+        gracefully, and its supervisor can restart it. To keep running instead, use ``async with peer``.
+
         Args:
             _: The application. Ignored.
         """
         async with self:
+            self._channel.check()  # The event may have occurred during the start.
+            self.on("failure", self._shut_down_server)
             yield
+
+    def _shut_down_server(self, error: Exception) -> None:
+        # Without a handler, the signal would kill a process that is not a server, such as a test runner.
+        if callable(signal.getsignal(signal.SIGTERM)):
+            logger.critical("%s: shutting down the server, because %s", self.id, error)
+            os.kill(os.getpid(), signal.SIGTERM)
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Itera
 from dataclasses import replace
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import ClientOptions, parse_urls
@@ -140,7 +140,7 @@ class ReplicaChannel(Channel):
         self._state = node.replica.state
         self._route: Route | None = None
         self._members = node.members
-        self._is_posted = self._is_open = False
+        self._is_posted = self._is_open = self._has_failed = False
         self.session.applied = self.advance
         self.view.adopt(node.catalog)
 
@@ -204,6 +204,9 @@ class ReplicaChannel(Channel):
         self.session.set_route(self._route, now)
         for watcher in [*self.watchers]:
             watcher()
+        if self.node.phase is Phase.FAILED and not self._has_failed:
+            self._has_failed = True
+            self.events.emit("failure", self.node.error)
 
 
 class PeerBase(CallerBase):
@@ -332,22 +335,30 @@ class PeerBase(CallerBase):
         """Whether the peer has caught up with the cluster, and is in contact with a leader."""
         return self._channel.process_id == os.getpid() and self._node.is_ready
 
-    def on(self, event: Literal["leader"], callback: Callable[[str | None, str], object]) -> None:
-        """Register a callback for leader changes.
+    @overload
+    def on(self, event: Literal["leader"], callback: Callable[[str | None, str], object]) -> None: ...
+    @overload
+    def on(self, event: Literal["failure"], callback: Callable[[Exception], object]) -> None: ...
+    def on(self, event: str, callback: Callable[..., object]) -> None:
+        """Register a callback, which may read the objects, but must not block.
 
-        Register it before starting the peer to be notified of the first leader. The callback may read the objects, but
-        it must not block. It is called only in the voting peer, not in an `Observer` or in standby worker processes.
+        Register it before starting the peer, so that it misses no event:
+
+        - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. It
+          occurs only in the voting peer, not in an `Observer` or in standby worker processes.
+        - ``"failure"`` passes a `~zmqraft.errors.PeerFailedError` when the peer has stopped by itself, as after a disk
+          error. End the process then, so that its supervisor restarts it.
 
         Args:
-            event: Must be ``"leader"``.
-            callback: Called with the id of the new leader (None while there is none) and the reason for the change.
+            event: ``"leader"`` or ``"failure"``.
+            callback: Called with the values of the event.
 
         Raises:
             ValueError: The event is unknown.
             TypeError: The callback is a coroutine function.
         """
-        if event != "leader":
-            raise ValueError(f"there is no event {event!r}, only 'leader'")
+        if event not in ("leader", "failure"):
+            raise ValueError(f"there is no event {event!r}, only 'leader' and 'failure'")
         if iscoroutinefunction(callback):
             raise TypeError(f"{callback!r} must be a plain function; it can start a task")
         self._channel.events.on(event, callback)

@@ -56,6 +56,27 @@ print(random.getstate() == state)
     assert done.stdout == "True\n", done.stderr
 
 
+def test_failure_shuts_down_asgi_server(tmp_path: Path) -> None:
+    """Otherwise, the process would fail every request until someone notices, and no supervisor would restart it."""
+    done = run_python(
+        f"""
+import contextlib, fastapi, uvicorn
+from zmqraft.asyncio import Peer
+peer = Peer("a", {{"a": "127.0.0.1:{free_ports(1)[0]}"}}, [], data_dir={str(tmp_path)!r}, secret="")
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    async with peer.lifespan(app):
+        peer._node.peer.call_soon(lambda: 1 / 0)
+        yield
+
+uvicorn.run(fastapi.FastAPI(lifespan=lifespan), port=0)
+""",
+        tmp_path,
+    )
+    assert "a: shutting down the server, because the peer has failed: division by zero" in done.stderr
+
+
 def test_retries_after_failure_to_open_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failures = []
 

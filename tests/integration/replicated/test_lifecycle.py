@@ -332,6 +332,19 @@ def test_lost_close(subject: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
     lock_directory(subject.directory / "a").close()
 
 
+@pytest.mark.parametrize("subject", ["Peer", "asyncio.Peer"], indirect=True)
+@pytest.mark.parametrize("fails", [False, True])
+def test_failure_event(subject: Subject, fails: bool) -> None:
+    peer, errors = subject.create(), []
+    peer.on("failure", errors.append)
+    subject.run(peer.start)
+    if fails:
+        peer._node.peer.call_soon(lambda: 1 / 0)
+        wait_for(lambda: errors, "the event")
+    subject.run(peer.close)
+    assert [str(error) for error in errors] == ["the peer has failed: division by zero"] * fails
+
+
 @members
 def test_failure_fails_pending_calls(subject: Subject) -> None:
     peer = subject.create(has_quorum=False, wait=False)
