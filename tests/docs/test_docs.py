@@ -106,7 +106,7 @@ def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
         elif is_dataclass(default):
             yield from defaults(type(default), f"{name}.")
         elif field.name not in ("peer_id", "moved_urls"):
-            yield name, default.decode() if isinstance(default, bytes) else default
+            yield name, default.decode() if isinstance(default, bytes) else [] if default == () else default
 
 
 def test_settings_table_is_complete() -> None:

@@ -87,7 +87,7 @@ class Peer(SimulatedPeer):
     persistence: MemoryPersistence  # type: ignore[assignment]
 
     def __init__(self, cluster: VirtualCluster, peer_id: str) -> None:
-        settings = settings_of(peer_id, [peer_id], **cluster.settings)
+        settings = settings_of(peer_id, [peer_id], **cluster.settings | {"spares": ()})
         super().__init__(cluster, settings, lambda: _Machine(self), cluster.random)
         self.cluster = cluster
         #: The peer list in its configuration file.

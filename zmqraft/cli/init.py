@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import string
 from pathlib import Path
 
@@ -21,48 +22,74 @@ raft:
   # Each URL ends with the public key of the peer.
   peers:
 {peers}
+{spares}\
   # Each peer stores its data in a subdirectory named after its ID.
   data: {{path: {data}, appendIdToPath: true}}
   # Each peer reads its secret key from keys/ID. Commands use keys/admin, or else the key of a local peer.
   keys: keys
 """
+_SPARES = """\
+  # These peers join when you run: zmqraft member add ID
+  spares:
+{}
+"""
+#: An ID is also the name of a key file and of a data directory.
+_ID = re.compile(r"\w[\w.-]*")
 
 
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path))
-@click.argument("addresses", metavar="HOST:PORT...", nargs=-1, required=True)
+@click.argument("addresses", metavar="[ID=]HOST:PORT...", nargs=-1, required=True)
+@click.option(
+    "--spare", "spares", multiple=True, metavar="[ID=]HOST:PORT", help="A peer to add later. Can be repeated."
+)
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path),
     metavar="DIR",
     help="Where the peers store their data.  [default: DIRECTORY/data]",
 )
-def init(directory: Path, addresses: tuple[str, ...], data_dir: Path | None) -> None:
+def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], data_dir: Path | None) -> None:
     """Create the configuration and keys of a new cluster.
 
-    Writes DIRECTORY/cluster.yaml, a key for each peer, and an admin key. The peers are named a, b, c and so on, in the
-    order of their addresses. All connections are encrypted.
+    Writes DIRECTORY/cluster.yaml, a key for each peer, and an admin key. By default, the peers are named a, b, c and
+    so on, in the order of their addresses. All connections are encrypted.
 
     Example: zmqraft init cluster 10.0.0.1:8047 10.0.0.2:8047 10.0.0.3:8047
     """
-    urls = [parse_url(address) for address in addresses]
-    for url in urls:
-        if urls.count(url) > 1:
-            raise ConfigurationError(f"{url} is listed twice; each peer needs its own address")
+    peers = [_parse_peer(position, text) for position, text in enumerate(addresses + spares)]
+    for values, kind in zip(zip(*peers, strict=True), ("ID", "address"), strict=True):
+        for value in values:
+            if values.count(value) > 1:
+                raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")
     directory.mkdir(parents=True, exist_ok=True)
     config, keys = directory / INIT_FILE_NAME, directory / "keys"
     if config.exists():
         raise ConfigurationError(f"{config} already exists; choose another directory")
-    peers = []
-    for position, url in enumerate(urls):
-        name = string.ascii_lowercase[position : position + 1] or f"p{position + 1}"
-        # A JSON string is valid YAML.
-        peers.append(f"    - {{id: {name}, url: {json.dumps(with_key(url, create_key(keys / name, 'peer')))}}}")
+    # A JSON string is valid YAML.
+    lines = [
+        f"    - {{id: {json.dumps(name)}, url: {json.dumps(with_key(url, create_key(keys / name, 'peer')))}}}"
+        for name, url in peers
+    ]
+    listed, spare = "\n".join(lines[: len(addresses)]), "\n".join(lines[len(addresses) :])
     create_key(keys / CLIENT_KEY, CLIENT_KEY)
     data = json.dumps(str((data_dir or directory / "data").resolve()))
-    create_file(config, _TEMPLATE.format(peers="\n".join(peers), data=data), 0o644)
+    create_file(config, _TEMPLATE.format(peers=listed, spares=spare and _SPARES.format(spare), data=data), 0o644)
+    first = peers[0][0]
     notice(
         f"created {config} and {keys}.\n"
-        f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / 'a'}.\n"
-        f"Start each peer with its ID: zmqraft run -c {config} a"
+        f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / first}.\n"
+        f"Start each peer with its ID: zmqraft run -c {config} {first}"
     )
+
+
+def _parse_peer(position: int, text: str) -> tuple[str, str]:
+    """Return the ID and the URL of ``[ID=]HOST:PORT``."""
+    name, separator, address = text.partition("=")
+    if not separator:
+        return string.ascii_lowercase[position : position + 1] or f"p{position + 1}", parse_url(text)
+    if not _ID.fullmatch(name) or name in (CLIENT_KEY, AUTHORIZED_NAME):
+        raise ConfigurationError(
+            f"invalid ID {name!r}: use letters, digits, '_', '-' and '.', and not {CLIENT_KEY} or {AUTHORIZED_NAME}"
+        )
+    return name, parse_url(address)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from zmqraft.server.config.loading import (
     env_for_clients,
     load_for_clients,
     load_settings,
+    load_spares,
     settings_from_env,
     with_env_defaults,
 )
@@ -86,6 +87,12 @@ class ClusterAddress:
     config: tuple[str, str] | None = None
     #: The peers listed in the configuration file.
     configured_peers: tuple[PeerAddress, ...] = ()
+    spares: tuple[PeerAddress, ...] = ()
+
+    def with_spares(self, ids: Collection[str]) -> ClusterAddress:
+        """Return a copy in which the spares with these IDs count as configured peers."""
+        selected = tuple(spare for spare in self.spares if spare.id in ids)
+        return replace(self, configured_peers=self.configured_peers + selected)
 
     @property
     def configured_urls(self) -> dict[str, str]:
@@ -153,6 +160,7 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
             file_keys if keys is None else keys,
             None if config is None else (config, namespace),
             peers,
+            () if config is None else load_spares(config, namespace=namespace),
         )
         try:
             return command(cluster, **arguments)

@@ -193,8 +193,9 @@ class _Supervisor:
                     click.echo(peer.url)
                     _notify_systemd(b"READY=1")
                     self._announced = True
-                    if self._settings.own_address is None and peer.id not in peer.peers:
-                        command = f"zmqraft member add -c FILE {shlex.quote(peer.url)}"
+                    own = self._settings.own_address
+                    if own not in self._settings.peers and peer.id not in peer.peers:
+                        command = f"zmqraft member add -c FILE {shlex.quote(peer.url if own is None else peer.id)}"
                         notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
                 while not self.is_stopping and not peer.wait_closed(0):
                     # A node can fail while its peer keeps running.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import stat
@@ -47,6 +48,24 @@ def test_init_creates_working_encrypted_cluster(tmp_path: Path) -> None:
             ["a", f"tcp://{url}", "leader", key],
         ]
     assert [mode(directory / name) for name in ("keys", "data", "data/a")] == [0o700] * 3
+
+
+def test_spare_joins_and_leaves_by_id(tmp_path: Path) -> None:
+    """Scaling needs no edit of the file, and no command asks for one."""
+    addresses = [f"web-{number}=127.0.0.1:{port}" for number, port in enumerate(free_ports(3))]
+    assert run_command("init", tmp_path, *addresses[:2], "--spare", addresses[2]).returncode == 0
+    config = tmp_path / "cluster.yaml"
+
+    def change(action: str) -> list[str]:
+        result = run_command("member", action, "web-2", "-c", config, "--json", "--timeout", str(WAIT_TIMEOUT_S))
+        assert (result.returncode, b"different" in result.stderr) == (0, False), result.stderr
+        assert b"outdated file" not in run_command("doctor", "-c", config, "--json").stdout
+        return [peer_id for peer_id, _ in json.loads(result.stdout)["peers"]]
+
+    with running_peer(config, "web-0"), running_peer(config, "web-1"), running_peer(config, "web-2") as spare:
+        spare.wait_logged("zmqraft member add -c FILE web-2")
+        assert change("add") == ["web-0", "web-1", "web-2"]
+        assert change("remove") == ["web-0", "web-1"]
 
 
 def test_only_client_keys_are_authorized(tmp_path: Path) -> None:
@@ -129,8 +148,17 @@ def test_run_rejects_invalid_or_exposed_keys(tmp_path: Path, name: str, change: 
     assert b"hush" not in result.stderr
 
 
-def test_init_rejects_duplicate_address(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("last", "reason"),
+    [
+        ("127.0.0.1", "tcp://127.0.0.1:8047 is listed twice"),
+        ("a=127.0.0.2", "a is listed twice"),
+        ("admin=127.0.0.2", "invalid ID 'admin'"),
+        ("../c=127.0.0.2", "invalid ID '../c'"),
+    ],
+)
+def test_init_rejects_invalid_peer(tmp_path: Path, last: str, reason: str) -> None:
     """No peer could load the file, and its existence would block a corrected `init`."""
-    result = run_command("init", tmp_path / "cluster", "127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1")
-    assert_fails_in_one_line(result, "tcp://127.0.0.1:8047 is listed twice")
+    result = run_command("init", tmp_path / "cluster", "127.0.0.1:8047", "127.0.0.1:8147", last)
+    assert_fails_in_one_line(result, reason)
     assert not (tmp_path / "cluster").exists()

@@ -9,6 +9,7 @@ import pytest
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
+from zmqraft.server import PeerAddress
 
 
 def empty_cluster(size: int = 3, **options: Any) -> VirtualCluster:
@@ -212,6 +213,48 @@ class TestRecovery:
         cluster.run(15.0)
         assert cluster.change_result(request_id)[0] == constants.CONFIG_BAD
         cluster.commit(b"still available")
+
+
+class TestSpares:
+    @pytest.fixture
+    def cluster(self) -> VirtualCluster:
+        """Three empty peers, and the spares 4 and 5. None has started."""
+        cluster = empty_cluster(spares=tuple(PeerAddress(each, url_of(each)) for each in "45"))
+        for peer_id in "45":
+            cluster.add(peer_id, "123")
+        return cluster
+
+    def grow(self, cluster: VirtualCluster) -> None:
+        cluster.start(*"12345")
+        cluster.commit(b"first")
+        cluster.run(5.0)
+        assert cluster.leader().members == "123"
+        cluster.change("12345")
+        cluster.run_until(lambda: all(peer.members == "12345" for peer in cluster.alive))
+
+    def test_bootstrap_needs_no_spare(self, cluster: VirtualCluster) -> None:
+        """Not even one that has responded before."""
+        cluster.start("1", "2", "4")
+        cluster.run(1.0)
+        cluster.crash("4")
+        cluster.start("3")
+        cluster.commit(b"first")
+        assert [admission_state(peer) for peer in cluster.alive] == [None] * 3
+
+    def test_spare_with_data_prevents_bootstrap(self, cluster: VirtualCluster) -> None:
+        self.grow(cluster)
+        cluster.crash(*"123")
+        for peer_id in "123":
+            restart(cluster.peers[peer_id], wiped=True)
+        cluster.run(10.0)
+        assert {admission_state(cluster.peers[peer_id])[0] for peer_id in "123"} == {"recovering"}
+
+    def test_wiped_peer_finds_cluster_through_spares(self, cluster: VirtualCluster) -> None:
+        self.grow(cluster)
+        cluster.change("345")
+        cluster.crash("1", "2")
+        restart(wiped := cluster.peers["3"], wiped=True)
+        cluster.run_until(lambda: wiped.role == "follower" and wiped.data == [b"first"])
 
 
 class TestGrowth:

@@ -53,6 +53,13 @@ def test_defaults_match_specification() -> None:
     assert result.prevent_spiral_elections is True
 
 
+def test_spare_has_address_but_is_no_initial_member() -> None:
+    result = settings(id="d", spares=[["d", "127.0.0.1:9004"]])
+    assert (result.url, result.peer_urls) == ("tcp://127.0.0.1:9004", settings().peer_urls)
+    with pytest.raises(ConfigurationError, match=r"spares\[0\].id: another peer already has the id 'a'"):
+        settings(spares=[["a", "127.0.0.1:9004"]])
+
+
 def test_reads_camel_case_names() -> None:
     values: dict[str, Any] = {
         "label": "the one",

@@ -61,11 +61,12 @@ _CONNECTION_FAILURES: Final = {
 
 def probe_cluster(address: ClusterAddress) -> Cluster:
     """Query the peers in the options or the configuration file, and all members that they report."""
-    option, configured = f"-u {shlex.quote(address.urls[0])}", address.configured_urls
+    option = f"-u {shlex.quote(address.urls[0])}"
     if address.config is not None:
         option = f"-c {shlex.quote(address.config[0])}"
     results = _query(address.urls, address)
     cluster_id, members = _members(response for _, response in results.values())
+    configured = address.with_spares(members).configured_urls
     results |= _query([url for url in members.values() if url not in results], address)
     ids = {url: peer_id for peer_id, url in (*configured.items(), *members.items())}
     peers: dict[str, Peer] = {}

@@ -59,10 +59,11 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def add(cluster: ClusterAddress, peers: tuple[str, ...], **options: bool) -> None:
     """Add members.
 
-    PEER is [tcp://]HOST:PORT[/ID][?key=KEY]. Start the new peer first, with the current members in its configuration
-    file. It prints the value to pass here.
+    PEER is an ID in the configuration file, or [tcp://]HOST:PORT[/ID][?key=KEY]. Start the new peer first, with the
+    current members in its configuration file. It prints the value to pass here.
     """
-    _change(cluster, lambda members: edit_members(members, add=peers), **options)
+    known = cluster.configured_peers + cluster.spares
+    _change(cluster, lambda members: edit_members(members, add=peers, known=known), **options)
 
 
 @member.command()
@@ -80,9 +81,10 @@ def remove(cluster: ClusterAddress, ids: tuple[str, ...], **options: bool) -> No
 def replace(cluster: ClusterAddress, old: str, new: str, **options: bool) -> None:
     """Remove one member and add another in a single change.
 
-    PEER is [tcp://]HOST:PORT[/ID][?key=KEY].
+    PEER is an ID in the configuration file, or [tcp://]HOST:PORT[/ID][?key=KEY].
     """
-    _change(cluster, lambda members: edit_members(members, add=[new], remove=[old]), **options)
+    known = cluster.configured_peers + cluster.spares
+    _change(cluster, lambda members: edit_members(members, add=[new], remove=[old], known=known), **options)
 
 
 @member.command("set")
@@ -103,7 +105,7 @@ def update(cluster: ClusterAddress, **options: bool) -> None:
 
     Use this after moving a member or replacing its key. Addresses can change only in an encrypted cluster.
     """
-    if not (urls := cluster.configured_urls):
+    if not (urls := {peer.id: peer.url for peer in cluster.configured_peers + cluster.spares}):
         raise click.UsageError("a configuration file is required; pass one with -c")
     _change(cluster, lambda members: tuple((name, urls.get(name, url)) for name, url in members), **options)
 
@@ -238,10 +240,12 @@ def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
     """Explain how to reconcile the configuration file with the members, if they differ."""
     if cluster.config is None:
         return
-    path, configured = cluster.config[0], {peer.id: peer for peer in cluster.configured_peers}
+    path = cluster.config[0]
+    configured = {peer.id: peer for peer in cluster.with_spares(dict(members)).configured_peers}
     if configured.keys() != dict(members).keys():
         lines = [f"{path} lists different members. Update it on every host:", "  peers:"]
-        for peer_id, url in members:
+        spares = {spare.id for spare in cluster.spares}
+        for peer_id, url in (peer for peer in members if peer[0] not in spares):
             fields = dataclasses.asdict(configured.get(peer_id, PeerAddress(peer_id, url)))
             # A JSON object is valid YAML.
             lines.append(f"    - {json.dumps({name: value for name, value in fields.items() if value is not None})}")

@@ -129,10 +129,14 @@ def _parse_peer(text: str) -> tuple[str, str | None]:
         raise ConfigurationError(f"invalid peer {text!r}: the ID is not UTF-8") from None
 
 
-def edit_members(members: Peers, add: Sequence[str] = (), remove: Sequence[str] = ()) -> Peers:
-    """Return the members with peers added and removed. ``remove`` accepts IDs and URLs."""
+def edit_members(
+    members: Peers, add: Sequence[str] = (), remove: Sequence[str] = (), known: Sequence[PeerAddress] = ()
+) -> Peers:
+    """Return the members with peers added and removed. ``remove`` accepts IDs and URLs, and ``add`` ``known`` IDs."""
     removed = {_find_member(members, text) for text in _items(remove)}
-    added = parse_peers(add)
+    urls = {peer.id: peer.url for peer in known}
+    named = [(item, urls[item]) for item in _items(add) if item in urls]
+    added = (*named, *parse_peers([item for item in _items(add) if item not in urls]))
     for peer in added:
         if peer in members:
             raise ConfigurationError(f"{peer[0]!r} is already a member")

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from zmqraft.errors import ConfigurationError
-from zmqraft.server.config.settings import PeerAddress, Settings, settings_for_clients
+from zmqraft.server.config.settings import PeerAddress, Settings, read_peers, settings_for_clients
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
@@ -48,6 +48,12 @@ def load_for_clients(
     """Return the peers, the secret and the key path from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
         return settings_for_clients(mapping)
+
+
+def load_spares(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
+    """Return the spares from a configuration file. Raises like `load_settings`."""
+    with _error_context(path, namespace) as mapping:
+        return read_peers(mapping, "spares")
 
 
 def with_env_defaults(**overrides: str | None) -> dict[str, str | None]:

@@ -8,7 +8,7 @@ is always valid.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -50,7 +50,7 @@ def _web_url(value: object) -> str:
 
 @dataclass(frozen=True)
 class PeerAddress(Section):
-    """An item in the ``peers`` setting.
+    """An item in the ``peers`` or ``spares`` setting.
 
     Attributes:
         id: The peer id.
@@ -340,11 +340,12 @@ class Settings(Section):
         id: This peer's id.
         peers: The initial members of a new cluster. While this peer is the leader, it also adds listed peers that are
             not members.
+        spares: Further peers, which become members only when an operator adds them. A zmqraft extension.
         data: The storage locations and the compaction policy.
         secret: The cluster secret, which every message must include.
         keys: This peer's key file. Without it, connections are not encrypted. A zmqraft extension.
         label: A human-readable name.
-        router_bind: The URL to bind, ``router.bind`` in files. Required if this peer is not in ``peers``.
+        router_bind: The URL to bind, ``router.bind`` in files. Required unless this peer is in ``peers`` or ``spares``.
         broadcast: The publisher settings.
         webmonitor: The web monitor settings.
         object_limits: The limits of replicated objects. A zmqraft extension.
@@ -379,6 +380,7 @@ class Settings(Section):
 
     id: str = field(metadata={"check": text})
     peers: tuple[PeerAddress, ...]
+    spares: tuple[PeerAddress, ...] = ()
     data: DataSettings = field(metadata={"section": DataSettings})
     secret: bytes = field(default=b"", repr=False, metadata={"check": _bytes, "read": _read_secret})
     keys: Keys | None = field(default=None, metadata={"check": _read_keys, "optional": True})
@@ -434,20 +436,26 @@ class Settings(Section):
             relation = "at most" if or_equal else "less than"
             raise self.error(name, f"must be {relation} {camel_case(limit)} ({limit_value}), not {value}")
 
+    def _addresses(self) -> Iterator[tuple[str, PeerAddress]]:
+        """Yield the key path and the value of each item in ``peers`` and ``spares``."""
+        for name in ("peers", "spares"):
+            yield from ((f"{name}[{position}]", peer) for position, peer in enumerate(getattr(self, name)))
+
     def _check_peers(self) -> None:
         self._set("peers", tuple(self.peers))
+        self._set("spares", tuple(self.spares))
         if not self.peers:
             raise self.error("peers", "must list at least one peer")
         ids: set[str] = set()
         urls: dict[str, str] = {}
-        for position, peer in enumerate(self.peers):
+        for item, peer in self._addresses():
             if not isinstance(peer, PeerAddress):
-                raise self.error(f"peers[{position}]", f"must be a PeerAddress, not {peer!r}")
+                raise self.error(item, f"must be a PeerAddress, not {peer!r}")
             if peer.id in ids:
-                raise self.error(f"peers[{position}].id", f"another peer already has the id {peer.id!r}")
+                raise self.error(f"{item}.id", f"another peer already has the id {peer.id!r}")
             ids.add(peer.id)
             for name, url in (("url", split_key(peer.url)[0]), ("pub", peer.pub), ("plain", peer.plain)):
-                if url is not None and urls.setdefault(url, key_path := f"peers[{position}].{name}") != key_path:
+                if url is not None and urls.setdefault(url, key_path := f"{item}.{name}") != key_path:
                     raise self.error(key_path, f"{url!r} is already used by {urls[url]}")
 
     def _check_own_urls(self) -> None:
@@ -455,7 +463,7 @@ class Settings(Section):
         if self.router_bind is not None:
             self._set("router_bind", _RouterSettings(self.router_bind).bind)
         elif own is None:
-            known = ", ".join(peer.id for peer in self.peers)
+            known = ", ".join(peer.id for peer in self.known_peers)
             reason = (
                 f"{self.id!r} is not in the list of peers ({known}); to join as a new peer, set bind "
                 "(router.bind in a file) to its own address"
@@ -468,13 +476,12 @@ class Settings(Section):
             return
         if broadcast.bind_url == self.bind_url:
             raise broadcast.error("url", f"{self.bind_url!r} is already used by the peer's ROUTER socket")
-        for peer in self.peers:
+        for peer in self.known_peers:
             if broadcast.url == peer.url or (peer is not own and broadcast.url == peer.pub):
                 raise broadcast.error("url", f"{broadcast.url!r} is already used by peer {peer.id!r}")
 
     def _check_keys(self) -> None:
-        for position, peer in enumerate(self.peers):
-            key_path = f"peers[{position}]"
+        for key_path, peer in self._addresses():
             if self.keys is not None:
                 self._try(f"{key_path}.url", check_has_key, peer.url)
             elif peer.plain is not None or split_key(peer.url)[1] not in ("", NO_KEY):
@@ -484,9 +491,14 @@ class Settings(Section):
                 raise self.error(f"{key_path}.url", reason)
 
     @property
+    def known_peers(self) -> tuple[PeerAddress, ...]:
+        """The items of ``peers`` and ``spares``."""
+        return self.peers + self.spares
+
+    @property
     def own_address(self) -> PeerAddress | None:
-        """This peer's item in ``peers``, or None for a joining peer."""
-        return next((peer for peer in self.peers if peer.id == self.id), None)
+        """This peer's item in ``peers`` or ``spares``, or None for a joining peer."""
+        return next((peer for peer in self.known_peers if peer.id == self.id), None)
 
     @property
     def url(self) -> str:
@@ -538,7 +550,7 @@ class Settings(Section):
 
     def keys_of(self, members: Iterable[tuple[str, str]]) -> frozenset[str]:
         """Return the public keys of ``members``, given as ``(id, url)`` pairs from the cluster configuration."""
-        known = {peer.id: split_key(peer.url)[1] for peer in self.peers}
+        known = {peer.id: split_key(peer.url)[1] for peer in self.known_peers}
         return frozenset(split_key(url)[1] or known.get(peer_id, "") for peer_id, url in members) - {"", NO_KEY}
 
     def link_urls(self, members: Mapping[str, str]) -> dict[str, str]:
@@ -591,10 +603,10 @@ class Settings(Section):
         if isinstance(keys := values.get("keys"), str) and isinstance(values["id"], str):
             values["keys"] = _key_file(keys, values["id"])
         kwargs = cls._read(values, "router")
-        kwargs["peers"] = _read_peers(kwargs["peers"])
+        kwargs["peers"], kwargs["spares"] = read_peers(mapping, "peers"), read_peers(mapping, "spares")
         router = _RouterSettings.from_table(cls._try("router", table, mapping.get("router", {})))
         kwargs["router_bind"] = router.bind if bind is None else bind
-        own = next((peer for peer in kwargs["peers"] if peer.id == kwargs["id"]), None)
+        own = next((peer for peer in kwargs["peers"] + kwargs["spares"] if peer.id == kwargs["id"]), None)
         if own is not None:
             pub, www = own.pub if pub is None else pub, own.www if www is None else www
         if pub is not None:
@@ -613,19 +625,21 @@ def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress,
     """Return the peers, the secret and the key path for a client, from the contents of a configuration file."""
     if "peers" not in mapping:
         raise Settings.error("peers", "is missing")
-    peers = _read_peers(mapping["peers"])
+    peers = read_peers(mapping, "peers")
     secret = Settings._try("secret", _read_secret, mapping.get("secret", b""))
     if mapping.get("keys") is None:
         return peers, secret, None
     keys = Settings._try("keys", text, mapping["keys"])
     # Without the admin key, a client on a peer's machine falls back to that peer's key.
-    paths = [_key_file(keys, name) for name in (CLIENT_KEY, *(peer.id for peer in peers))]
+    ids = [peer.id for peer in peers + read_peers(mapping, "spares")]
+    paths = [_key_file(keys, name) for name in (CLIENT_KEY, *ids)]
     return peers, secret, str(next((path for path in paths if os.path.exists(path)), paths[0]))
 
 
-def _read_peers(value: object) -> tuple[PeerAddress, ...]:
-    if not isinstance(value, list | tuple):
-        raise Settings.error("peers", f"must be a list of peers, not {value!r}")
+def read_peers(mapping: Mapping[str, Any], name: str) -> tuple[PeerAddress, ...]:
+    """Return the setting ``peers`` or ``spares`` from the contents of a configuration file."""
+    if not isinstance(value := mapping.get(name, ()), list | tuple):
+        raise Settings.error(name, f"must be a list of peers, not {value!r}")
     peers = []
     for position, item in enumerate(value):
         try:
@@ -633,5 +647,5 @@ def _read_peers(value: object) -> tuple[PeerAddress, ...]:
         except ConfigurationError as error:
             # For a table, the message starts with the name of the field.
             separator = "." if isinstance(item, Mapping) else ": "
-            raise ConfigurationError(f"peers[{position}]{separator}{error}") from None
+            raise ConfigurationError(f"{name}[{position}]{separator}{error}") from None
     return tuple(peers)

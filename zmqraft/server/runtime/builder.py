@@ -177,9 +177,10 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
             address,
             split_key(known_url)[0],
         )
-        moved = {stored[peer.id]: peer.url for peer in settings.peers if peer.id in stored}
+        moved = {stored[peer.id]: peer.url for peer in settings.known_peers if peer.id in stored}
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
-    if mismatched_ids := {peer_id for peer_id, _ in stored.items() - settings.peer_urls}:
+    known = [*settings.peer_urls, *((spare.id, spare.url) for spare in settings.spares)]
+    if mismatched_ids := {peer_id for peer_id, _ in stored.items() - known}:
         logger.warning(
             "these members are missing from the peer list or have other URLs: %s. Editing the list only adds peers. "
             "To see the members, run: zmqraft member list -c FILE",

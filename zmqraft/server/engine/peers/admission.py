@@ -13,6 +13,7 @@ peers, and never treats a missing response as an empty log. There are three path
 
 An *incarnation* is the random id of a newly created data directory. The *initial members* are the peers that
 bootstrapped the cluster (``founders`` in the stored record). The *listed* peers are those in the ``peers`` setting.
+The ``spares`` are polled too, because they may be members by now, but a bootstrap does not wait for them.
 
 See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
 """
@@ -105,6 +106,7 @@ class Admission:
         self._catch_up = catch_up
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
+        self._spares = {spare.id: spare.url for spare in settings.spares}
         # The incarnations of the listed peers. Each must be confirmed in a poll round after `_founders_round`.
         self._founders: dict[str, str] = {}
         self._founders_round = 0
@@ -127,8 +129,8 @@ class Admission:
 
     @property
     def urls(self) -> dict[str, str]:
-        """The peers to poll, by id: the listed peers, and the members reported by peers that have data."""
-        urls: dict[str, str] = {}
+        """The peers to poll, by id: the listed peers, the spares, and the members that peers with data report."""
+        urls = dict(self._spares)
         for report in sorted(self._poller.reports.values(), key=lambda report: report.term):
             if report.term:
                 urls |= report.configuration.urls
@@ -183,6 +185,7 @@ class Admission:
             reports = self._poller.recent(now)
         elif self._other_members(self._listed, exclude=reports):
             return None
+        reports = {peer_id: report for peer_id, report in reports.items() if peer_id not in self._spares}
         founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
         founders |= {peer_id: report.record.incarnation for peer_id, report in reports.items() if peer_id in founders}
         if founders != self._founders:
@@ -214,9 +217,8 @@ class Admission:
     def _conflicting_peers(self) -> list[str]:
         """Return the peers whose peer list differs from the local list."""
         own = _addresses(self._listed)
-        return sorted(
-            peer_id for peer_id, report in self._poller.reports.items() if _addresses(report.configuration) != own
-        )
+        different = {id for id, report in self._poller.reports.items() if _addresses(report.configuration) != own}
+        return sorted(different - self._spares.keys())
 
     # --- recovery and joining -----------------------------------------------------------------------------------------
 
