@@ -25,6 +25,7 @@ CHROMIUM = shutil.which("chromium")
 _FLAGS = (
     "--headless",
     "--disable-gpu",
+    "--hide-scrollbars",
     "--disable-quic",
     "--no-first-run",
     "--disable-background-networking",

@@ -28,6 +28,8 @@ LAYERS = {
     "zmqraft.server.engine": "peers clients *",
     "zmqraft.storage": "_checksums|_request_index checksums|request_index fs state snapshot log memory recovery",
 }
+#: The only import that points up. The monitor is built on the peers, and an embedded peer starts it for ``www``.
+UPWARD = ("zmqraft.replicated.peer", "zmqraft.monitor")
 
 
 def module_name(path: Path) -> str:
@@ -52,6 +54,7 @@ GRAPH = {
     module: set(imports(path.read_text(encoding="utf-8"), module_name(path.with_name("__init__.py"))))
     for module, path in MODULES.items()
 }
+GRAPH[UPWARD[0]].remove(UPWARD[1])
 
 
 def points_down(source: str, target: str) -> bool:

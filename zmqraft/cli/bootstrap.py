@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from zmqraft.cli.doctor.checks import names
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
+from zmqraft.monitor.checks import names
 from zmqraft.protocol import Protocols
 
 

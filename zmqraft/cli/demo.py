@@ -6,7 +6,9 @@ The peers are ``zmqraft run`` subprocesses, which the demo stops on success, err
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
+import math
 import secrets
 import shutil
 import signal
@@ -20,14 +22,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import click
 
 from zmqraft.cli.output import describe_version, is_terminal, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestError, ZmqRaftError
+from zmqraft.monitor import web_monitor
 from zmqraft.protocol import LogEntry
+from zmqraft.replicated import KeyValue, Observer
+from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.storage import FileLog
 
 _IDS = ("a", "b", "c")
@@ -42,6 +47,10 @@ _REQUEST_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.05
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _IN_FLIGHT_MAX = 256
+#: The load for the dashboard: the number of threads, and the pause after each call in seconds.
+_WRITERS, _WRITE_INTERVAL_S = 16, 0.01
+#: For the dashboard, the duration of each phase in seconds: healthy, a peer down, and recovered.
+_PHASE_S = 20.0
 
 _Result = TypeVar("_Result")
 
@@ -54,13 +63,21 @@ class DemoError(ZmqRaftError):
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=False)
 @click.option("--keep", is_flag=True, help="Keep the peers' data, and print its path.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the results, as a JSON object.")
-def demo(file: Path | None, keep: bool, as_json: bool) -> None:
+@click.option("--dashboard", is_flag=True, help="Instead, keep a key-value store busy, and serve its dashboard.")
+def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
     """Try a local three-peer cluster with a leader failure.
 
     Replicates FILE line by line, kills the leader halfway, and reads the file back from a subscriber and from each
     peer's log. Exits with 0 only if all copies are identical to FILE, which defaults to argparse.py from the standard
     library.
+
+    With --dashboard, runs until Ctrl-C, and kills and restarts the leader once a minute.
     """
+    if dashboard:
+        if file is not None or as_json:
+            raise click.UsageError("--dashboard cannot be combined with FILE or --json")
+        with SignalGuard() as signals, _directory(keep) as directory:
+            _show_dashboard(directory, signals)
     if file is None and not DEFAULT_FILE.is_file():
         raise DemoError(f"the default input {DEFAULT_FILE} does not exist; pass any text file: zmqraft demo FILE")
     file = file or DEFAULT_FILE
@@ -179,6 +196,45 @@ def _append_with_failover(
     }
 
 
+def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
+    """Serve the dashboard of a busy cluster whose leader keeps failing, until a signal arrives."""
+    cluster, store = _Cluster(directory, signals, ("kv", "run")), KeyValue()
+    www = WebMonitorSettings(enable=True, host=_HOST, port=cluster.spare_port)
+    # An observer serves the dashboard, so that it survives the failure of any peer.
+    observer = Observer(cluster.urls, store, secret=cluster.secret, timeout=_STEP_TIMEOUT_S)
+
+    def write(key: str) -> None:
+        # Closing the observer ends this thread.
+        with contextlib.suppress(ZmqRaftError):
+            for count in itertools.count():
+                observer.apply(store.put, key, count)
+                time.sleep(_WRITE_INTERVAL_S)
+
+    def pause() -> None:
+        end = time.monotonic() + _PHASE_S
+        signals.wait_for(lambda: time.monotonic() >= end, "", math.inf)
+
+    with (
+        web_monitor(www, lambda: observer),
+        cluster,
+        observer,
+        ZmqRaftClient(list(cluster.urls.values()), secret=cluster.secret, timeout=_STEP_TIMEOUT_S) as client,
+    ):
+        for number in range(_WRITERS):
+            threading.Thread(target=write, args=(f"writer/{number}",), name="zmqraft-demo", daemon=True).start()
+        click.echo(f"the dashboard is at {www.url}; press Ctrl-C to stop")
+        while True:
+            pause()
+            leader = signals.wait_for(lambda: client.request_config().leader_id, "no leader was elected")
+            cluster.kill(leader)
+            click.echo(f"killed the leader, {leader}")
+            pause()
+            cluster.launch(leader)
+            cluster.wait_ready(leader)
+            click.echo(f"restarted {leader}")
+            pause()
+
+
 def _collect(subscriber: ZmqRaftSubscriber, received: list[LogEntry]) -> None:
     with contextlib.suppress(ZmqRaftError):
         received.extend(item for item in subscriber if isinstance(item, LogEntry))
@@ -208,12 +264,13 @@ class _Cluster:
     Methods raise DemoError if a peer exits unexpectedly or a step times out.
     """
 
-    def __init__(self, directory: Path, signals: SignalGuard) -> None:
+    def __init__(self, directory: Path, signals: SignalGuard, command: Sequence[str] = ("run",)) -> None:
+        self._command = command
         self.secret = secrets.token_hex(8)
         self._directory = directory
         self._signals = signals
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        ports = _free_ports(2 * len(_IDS))
+        self.spare_port, *ports = _free_ports(2 * len(_IDS) + 1)
         self.urls = {peer_id: f"tcp://{_HOST}:{ports.pop()}" for peer_id in _IDS}
         peers = [{"id": name, "url": url, "pub": f"tcp://{_HOST}:{ports.pop()}"} for name, url in self.urls.items()]
         data = {"path": str(directory), "appendIdToPath": True}
@@ -236,7 +293,7 @@ class _Cluster:
 
     def launch(self, peer_id: str) -> None:
         """Start a peer. Does not wait until it is ready."""
-        command = [sys.executable, "-m", "zmqraft", "run", "-c", str(self._config), peer_id]
+        command = [sys.executable, "-m", "zmqraft", *self._command, "-c", str(self._config), peer_id]
         with self._file(peer_id, "out").open("wb") as output, self._file(peer_id, "err").open("wb") as log:
             # A separate session shields the peer from Ctrl-C; the demo handles the signal and stops its peers.
             self._processes[peer_id] = subprocess.Popen(

@@ -24,6 +24,7 @@ import click
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
+from zmqraft.monitor import web_monitor
 from zmqraft.server.config.settings import Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 
@@ -73,13 +74,11 @@ def run_peer(settings: Settings, make_objects: Callable[[], Sequence[Replicated]
     The peer restarts from its on-disk state in two cases: to repair a corrupt log entry, and when a full disk has free
     space again.
     """
-    from zmqraft.server.runtime.builder import web_monitor
-
     supervisor = _Supervisor(settings, make_objects)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, supervisor.stop)
     # Health checks must also respond while the peer is starting or waiting for disk space.
-    with web_monitor(settings, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
+    with web_monitor(settings.webmonitor, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
         return _run_until_stopped(supervisor, settings)
 
 

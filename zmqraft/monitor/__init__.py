@@ -5,12 +5,18 @@ Mount them with ``app.mount("/raft", monitor(peer))``. Requires ``pip install 'z
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
+
+from zmqraft.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from zmqraft.monitor.app import monitor
     from zmqraft.monitor.metrics import PeerCollector
+    from zmqraft.monitor.source import AnyPeer
+    from zmqraft.server.config.settings import WebMonitorSettings
 
 __all__ = ["PeerCollector", "monitor"]
 
@@ -22,3 +28,18 @@ def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def web_monitor(
+    settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]
+) -> contextlib.AbstractContextManager[object]:
+    """Return a context manager that serves the monitor if that is enabled, or raise ConfigurationError."""
+    if not settings.enable:
+        return contextlib.nullcontext()
+    try:
+        from zmqraft.monitor.server import serving
+    except ModuleNotFoundError as error:
+        raise ConfigurationError(
+            f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or run without it"
+        ) from error
+    return serving(settings, get_peer)

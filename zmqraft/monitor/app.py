@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import json
 import logging
+import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from importlib import resources
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
@@ -23,6 +24,7 @@ from starlette.types import Receive, Scope, Send
 
 from zmqraft.errors import ZmqRaftError
 from zmqraft.monitor.cluster import watch, web_url
+from zmqraft.monitor.dashboard import Dashboard
 from zmqraft.monitor.metrics import PeerCollector
 from zmqraft.monitor.source import AnyPeer, Source
 
@@ -47,21 +49,9 @@ _PUBLIC_FIELDS: Final = {
     "lastIndex",
     "snapshot",
 }
-#: The fields that the dashboard shows. Other fields are withheld, because the dashboard has no authentication.
-_DASHBOARD_FIELDS: Final = _PUBLIC_FIELDS | {
-    "compactionWaitsFor",
-    "consumers",
-    "diskFree",
-    "diskShortage",
-    "followers",
-    "leaderSeconds",
-    "logSize",
-    "syncSeconds",
-    "updatesPending",
-}
 #: The dashboard loads nothing but its own events.
 _CONTENT_SECURITY_POLICY: Final = (
-    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'"
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:"
 )
 
 
@@ -157,20 +147,11 @@ class _EventStream:
 
 async def _cluster(source: Source) -> AsyncIterator[str]:
     """Yield the events for the dashboard."""
+    dashboard = Dashboard()
     async with contextlib.aclosing(watch(partial(run_in_threadpool, source.members), source.connect)) as events:
         async for event in events:
-            if "status" in event:
-                event["status"] = _for_dashboard(event["status"])
-            yield f"data: {json.dumps(event)}\n\n"
-
-
-def _for_dashboard(status: dict[str, Any]) -> dict[str, Any]:
-    """Return a status without client addresses, file paths and error messages."""
-    visible = {name: value for name, value in status.items() if name in _DASHBOARD_FIELDS}
-    visible["connections"] = sum(status.get("connections", {}).values())
-    if objects := status.get("objects"):
-        visible["objects"] = {"revision": objects["revision"], "failed": bool(objects["failure"])}
-    return visible
+            if (view := dashboard.update(event, time.monotonic())) is not None:
+                yield f"data: {json.dumps(view)}\n\n"
 
 
 async def _peer_status(source: Source) -> AsyncIterator[str]:

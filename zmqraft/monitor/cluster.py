@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ from zmqraft.asyncio import ZmqRaftPeerClient
 from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
+from zmqraft.utils.monitor import NO_RESPONSE, PeerResponse, clock_offset
 
 __all__ = ["watch", "web_url"]
 
@@ -34,7 +36,8 @@ async def watch(
 
     Yields:
         For each round, first ``{"members": URLs by ID, "leaders": merge_leader_changes(...)}``. Then, as each response
-        arrives, the member's ``id`` with its ``status`` (see docs/monitoring.md, "Status") or an ``error``.
+        arrives, the member's ``id`` with its ``status`` (see docs/monitoring.md, "Status") or an ``error``,
+        and the ``response`` for the doctor's checks.
     """
     async with contextlib.AsyncExitStack() as stack:
         clients: dict[str, ZmqRaftPeerClient] = {}
@@ -82,16 +85,24 @@ def merge_leader_changes(changes: Mapping[str, Changes]) -> list[tuple[float, st
 
 
 async def _poll(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
+    async def request_status() -> tuple[dict[str, Any], float]:
+        sent_at = time.time()
+        (status,) = await client.request(Protocols.PEER_STATUS, timeout=_TIMEOUT_S)
+        return status, clock_offset(status["clock"], sent_at)
+
     # zmq-raft peers ignore the status request, so the log info serves as a fallback.
-    status_request = asyncio.ensure_future(client.request(Protocols.PEER_STATUS, timeout=_TIMEOUT_S))
+    status_request = asyncio.ensure_future(request_status())
     try:
         info = await client.request_log_info(timeout=_TIMEOUT_S)
+        config = await client.request_config(timeout=_TIMEOUT_S)
         with contextlib.suppress(RequestTimeoutError):
-            return {"id": peer_id, "status": (await status_request)[0]}
-    except RequestTimeoutError:
-        return {"id": peer_id, "error": "no response"}
+            status, ahead_s = await status_request
+            response = PeerResponse(config, info, status=status, ahead_s=ahead_s)
+            return {"id": peer_id, "status": status, "response": response}
+    except RequestTimeoutError as error:
+        return {"id": peer_id, "error": NO_RESPONSE, "response": PeerResponse(error=NO_RESPONSE, problem=error.problem)}
     except RequestError as error:
-        return {"id": peer_id, "error": str(error)}
+        return {"id": peer_id, "error": str(error), "response": PeerResponse(error=str(error))}
     finally:
         status_request.cancel()
         await asyncio.wait([status_request])
@@ -106,7 +117,7 @@ async def _poll(peer_id: str, client: ZmqRaftPeerClient) -> dict[str, Any]:
         "commitIndex": info.commit_index,
         "lastIndex": info.last_index,
     }
-    return {"id": peer_id, "status": status}
+    return {"id": peer_id, "status": status, "response": PeerResponse(config, info)}
 
 
 async def web_url(client: ZmqRaftPeerClient) -> str | None:

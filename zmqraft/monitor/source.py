@@ -130,9 +130,9 @@ class Source:
         """Return why the process should be restarted, or None. Does not depend on a quorum."""
         node, raft = self._parts()
         if raft is not None and raft.state in ("closed", "failed"):
-            return "the peer has stopped" + ("" if raft.error is None else f": {raft.error}")
+            return "the peer has stopped" + ("" if raft.error is None else _see_log(raft.error))
         if node is not None and node.phase in (Phase.FAILED, Phase.CLOSED):
-            return str(node.error)
+            return "the peer is closed" if node.phase is Phase.CLOSED else f"the peer has failed{_see_log(node.error)}"
         threads = 0 if node is None or node.member is None else node.member.abandoned_threads
         if threads >= _ABANDONED_THREADS_MAX:
             return f"{threads} threads still run aborted commands or queries; see zmqraft doctor"
@@ -156,12 +156,17 @@ class Source:
         if (reason := self.liveness_error()) is not None:
             return reason
         if node is not None and node.replica.failure is not None:
-            return f"the replica has failed: {node.replica.failure}"
+            return "the replica has failed; see zmqraft doctor"
         if raft is not None and (reason := _raft_readiness_error(raft)) is not None:
             return reason
         if node is not None and not node.is_ready:
             return _NO_LEADER if node.started.done() else "the objects have not caught up yet"
         return None
+
+
+def _see_log(error: BaseException | None) -> str:
+    # Health checks have no authentication, and the message of an exception may quote application data.
+    return f" with {type(error).__name__}; see its log"
 
 
 def _raft_readiness_error(raft: ZmqRaft) -> str | None:

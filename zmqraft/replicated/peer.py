@@ -19,6 +19,7 @@ from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import IoThread, check_process
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
+from zmqraft.monitor import web_monitor
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, client_arguments, client_options, value_types
 from zmqraft.replicated.locks import Locking
@@ -51,7 +52,7 @@ from zmqraft.server.config.settings import (
     Settings,
     WebMonitorSettings,
 )
-from zmqraft.server.runtime.builder import build_peer, web_monitor
+from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
 
@@ -100,7 +101,7 @@ def _member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | No
         settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
 
     def monitor() -> contextlib.AbstractContextManager[object] | None:
-        return web_monitor(settings, lambda: node) if serves_monitor else None
+        return web_monitor(settings.webmonitor, lambda: node) if serves_monitor else None
 
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
         # Of several workers, the one that holds the data directory also holds the monitor's port.

@@ -45,6 +45,11 @@ class PeerResponse:
         return None if self.status is None else self.status["clusterId"]
 
 
+def clock_offset(clock: float, sent_at: float) -> float:
+    """Return `PeerResponse.ahead_s` for a response that has just arrived. Both arguments are Unix times."""
+    return max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
+
+
 def query_peers(
     urls: Iterable[str],
     secret: bytes | str = b"",
@@ -76,8 +81,7 @@ def query_peers(
             return None, 0.0
         sent_at = time.time()
         (status,) = peer.request(Protocols.PEER_STATUS)
-        clock = status["clock"]
-        return status, max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
+        return status, clock_offset(status["clock"], sent_at)
 
     def query(url: str) -> PeerResponse:
         with ZmqRaftPeerClient(url, secret=secret, keys=keys, timeout=timeout) as peer:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
 import sys
+import urllib.request
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.command import assert_fails_in_one_line, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
 from support.process import ZMQRAFT, Process
 from zmqraft.cli.demo import Reporter
 from zmqraft.cli.output import describe_version
@@ -114,3 +116,17 @@ def test_plain_progress_has_ten_steps(capsys: pytest.CaptureFixture[str]) -> Non
     assert len(lines) == 10
     assert lines[0] == "10 of 95 lines are committed"
     assert lines[-1] == "95 of 95 lines are committed"
+
+
+def test_dashboard_counts_calls(tmp_path: Path, temporary: dict[str, str]) -> None:
+    with Process(*ZMQRAFT, "demo", "--dashboard", env=temporary) as process:
+        try:
+            url = process.readline().split()[4].rstrip(";")
+            with urllib.request.urlopen(f"{url}/cluster", timeout=WAIT_TIMEOUT_S) as response:
+                views = (json.loads(line[5:]) for line in itertools.islice(response, 100) if line.startswith(b"data:"))
+                view = next(each for each in views if each["sample"]["rate"])
+        finally:
+            process.stop()
+    assert [member["id"] for member in view["members"]] == ["a", "b", "c"]
+    assert process.log == []
+    assert [*(tmp_path / "tmp").iterdir()] == []

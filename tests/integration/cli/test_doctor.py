@@ -20,10 +20,10 @@ from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
 from support.process import running_peer
 from support.process_cluster import ProcessCluster
-from zmqraft.cli.doctor.checks import Finding, run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftSubscriber
+from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse

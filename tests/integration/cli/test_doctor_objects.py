@@ -16,9 +16,9 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicated, command, query
-from zmqraft.cli.doctor.checks import Cluster, Finding, run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
+from zmqraft.monitor.checks import Cluster, Finding, run_checks
 
 #: Findings that a busy test machine can cause.
 _BUSY = {"slow disk", "disk filling", "many elections"}
@@ -97,6 +97,9 @@ class Hosts(contextlib.ExitStack):
     def probe(self) -> Cluster:
         cluster = probe_cluster(ClusterAddress((*self.urls.values(),), b"s", WAIT_TIMEOUT_S))
         assert PRIVATE not in json.dumps([*cluster.objects.values()])
+        public = run_checks(dataclasses.replace(cluster, is_public=True))
+        assert [each.kind for each in public] == [each.kind for each in run_checks(cluster)]
+        assert __file__ not in repr(public)
         return cluster
 
     def expect(self, *kinds: str) -> list[Finding]:

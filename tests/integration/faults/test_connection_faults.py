@@ -23,11 +23,11 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from support.process import run_python
 from zmqraft import Client, KeyValue, Observer, Peer
-from zmqraft.cli.doctor.checks import run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
+from zmqraft.monitor.checks import run_checks
 from zmqraft.server import ZmqRpcSocket
 from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.builder import build_peer

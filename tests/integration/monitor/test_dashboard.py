@@ -7,20 +7,27 @@ from __future__ import annotations
 
 import contextlib
 import os
+import urllib.error
+import urllib.request
 from pathlib import Path
 
 import pytest
 
 from support.browser import CHROMIUM, Page, open_page
-from support.command import WAIT_TIMEOUT_S, free_ports, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
 from support.local_cluster import admitted, wait_for
 from support.process import Process, running_peer
+from zmqraft import Peer, Replicated, Table, command
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.server.config.loading import load_settings
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 
 _TIMEOUTS = {"electionTimeoutMin": 1000, "electionTimeoutMax": 1500}
+_ROW_POSITIONS = """[...document.querySelectorAll("article")].map(
+    (card) => [...card.querySelectorAll("dd")].map((value) => value.getBoundingClientRect().top))"""
+#: Application data.
+_PRIVATE = "ada@example.com"
 
 
 def take_screenshots(page: Page, name: str) -> None:
@@ -52,14 +59,19 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         follower = min({"a", "b", "c"} - {leader})
 
         page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
-        page.wait_for(
-            f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "connections", "consumer billing"
-        )
+        page.wait_for(f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "entries/s", "Consumer billing")
         take_screenshots(page, "complete")
 
         peers[leader].close()
-        page.wait_for("down", "2 of 3 peers are up", f"no heartbeat from {leader} for ")
-        assert not page.text().startswith(f"{leader} is the leader")
+        page.wait_for("Down for", "2 of 3 peers are up", f"no heartbeat from {leader} for ")
+        page.wait_for(f"{leader} is not running", "cannot tolerate another failure")
+        assert f"{leader} is the leader" not in page.text()
+        # The rows of all cards line up, and nothing overflows, even with a peer down.
+        page.resize(1280)
+        first, *others = page.evaluate(_ROW_POSITIONS)
+        assert others == [first, first]
+        page.resize(360)
+        wait_for(lambda: page.evaluate("document.documentElement.scrollWidth") == 360, "the narrow layout")
         take_screenshots(page, "leader-killed")
 
         start(leader)
@@ -93,5 +105,60 @@ def test_shows_missing_leader(tmp_path: Path) -> None:
     config = write_config(tmp_path, peers)
     admitted(load_settings(config, id="a"))
     with running_peer(config, "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
-        page.wait_for("No leader", "1 of 3 peers are up")
+        page.wait_for("No leader", "1 of 3 peers are up", "Unavailable", "cannot accept writes")
         take_screenshots(page, "no-leader")
+
+
+class Office(Replicated):
+    def __init__(self) -> None:
+        self.users: Table[str, str] = Table()
+
+    @command
+    def add(self, user: str) -> str:
+        self.users[user] = user
+        self.call_later(0, self.typo, user)
+        return user
+
+    @command
+    def typo(self, user: str) -> None:
+        getattr(self, user)
+
+
+def served_text(url: str) -> str:
+    """Return the response of an endpoint, or the first event of a stream."""
+    try:
+        response = urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        if response.headers.get_content_type() == "text/event-stream":
+            return str(next(line for line in response if line.startswith(b"data:")).decode())
+        return str(response.read().decode())
+
+
+def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_path: Path) -> None:
+    url, office = f"http://127.0.0.1:{free_ports(1)[0]}", Office()
+    peer = Peer("a", {"a": free_url()}, office, data_dir=tmp_path / "data", secret="", www=url, timeout=WAIT_TIMEOUT_S)
+    with peer, open_page(url, tmp_path / "browser") as page:
+        peer.options(idempotency_key=_PRIVATE).apply(office.add, _PRIVATE)
+
+        def has_charts() -> bool:
+            with peer.lock(_PRIVATE, ttl=WAIT_TIMEOUT_S):
+                return bool(page.evaluate("document.querySelector('#latency polyline') && +rate.innerText !== 0"))
+
+        wait_for(has_charts, "the charts")
+        page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
+        assert page.evaluate("document.querySelector('#throughput polyline').points.length") > 1
+        peer._node.replica.fail(_PRIVATE)
+        page.wait_for("The replica of a has failed", "Unavailable")
+
+        texts = {path: served_text(f"{url}/{path}") for path in ("cluster", "monitor", "metrics", "livez", "readyz")}
+        texts["page"] = page.evaluate("document.documentElement.outerHTML")
+        assert "Office.typo hit a bug" in texts["cluster"]
+        for hidden in (_PRIVATE, __file__, str(tmp_path)):
+            assert [path for path, text in texts.items() if hidden in text] == []
+        resources = page.evaluate("performance.getEntriesByType('resource').map((each) => each.name)")
+        assert set(resources) <= {f"{url}/cluster"}
+
+        peer.close()
+        page.wait_for("Offline")

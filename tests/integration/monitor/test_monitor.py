@@ -281,7 +281,7 @@ def test_events_omit_client_addresses(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
         peer.update(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
-            event = json.dumps(first_event(f"{url}/{path}", b"Leader"))
+            event = json.dumps(first_event(f"{url}/{path}", b"Leader")).replace(peer.url, "")
             assert not re.search(r"127\.0\.0\.1|exposed|clusterId", event)
 
 
@@ -317,3 +317,13 @@ def test_queries_use_existing_metrics(name: str) -> None:
     used = set(re.findall(r"zmqraft_\w+", (ROOT / "examples" / name).read_text(encoding="utf-8")))
     assert used
     assert used <= documented
+
+
+def test_health_checks_omit_exception_messages(tmp_path: Path) -> None:
+    def fail() -> None:
+        raise ValueError("application data")
+
+    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer, served(lambda: peer) as url:
+        peer.call_soon(fail)
+        wait_for(lambda: peer.error, "the failure")
+        assert get(f"{url}/livez") == (503, "the peer has stopped with ValueError; see its log\n")

@@ -1,4 +1,4 @@
-"""``zmqraft doctor``: diagnose a cluster. `probe` collects the state, and `checks` derives findings from it."""
+"""``zmqraft doctor``: diagnose a cluster. `probe` collects the state for `zmqraft.monitor.checks`."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import click
 
-from zmqraft.cli.doctor.checks import Finding, run_checks
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, configure_logging
 from zmqraft.errors import ConfigurationError
+from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.protocol.keys import check_private
 
 _STATUS_UNAVAILABLE = 3

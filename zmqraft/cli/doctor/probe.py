@@ -5,58 +5,18 @@ from __future__ import annotations
 import contextlib
 import shlex
 import socket
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
 
-from zmqraft.cli.doctor.checks import Cluster, Finding, Peer
-from zmqraft.cli.member.changes import Peers
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.errors import ZmqRaftError
+from zmqraft.monitor.checks import CONNECTION_FAILURES, Cluster, Finding, Peer, explain_no_response, find_members
 from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, read_mechanism
-from zmqraft.protocol.outgoing import Problem
 from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 from zmqraft.utils import PeerResponse, query_peers
-
-#: The message and remedy for each kind of connection failure.
-_CONNECTION_FAILURES: Final = {
-    "not running": (
-        "{id} is not running, or is still starting: nothing is listening at {url}.",
-        "Start it with the same command as before. If it crashed, the last line of its log has the reason.",
-    ),
-    "unknown host": (
-        "The host name of {id} does not resolve: {url}.",
-        "Check the URL, and DNS on this host.",
-    ),
-    "unreachable": (
-        "The host of {id} is unreachable: {url} does not respond.",
-        "Check that the host is up, and that no firewall blocks the port.",
-    ),
-    "frozen": (
-        "{id} accepts connections at {url} but sends no handshake: it is frozen, or another service uses the port.",
-        "Check which process listens there. If it is {id}, it is suspended or its host is overloaded: restart it.",
-    ),
-    "connection closed": (
-        "{id} accepts connections at {url} and closes them without a response.",
-        "If {id} is behind a proxy or a forwarded port, check that it is running.",
-    ),
-    "other service": (
-        "Another service is listening at {url}, the URL of {id}.",
-        "Stop that service, and start {id}.",
-    ),
-    "no keys": (
-        "{id} does not use encryption, but this client does.",
-        "Set keys in the configuration file of {id}, and restart it.",
-    ),
-    "keys needed": (
-        "{id} accepts only encrypted connections, but no key was given.",
-        "Use --keys FILE, or set keys in the configuration file.",
-    ),
-}
 
 
 def probe_cluster(address: ClusterAddress) -> Cluster:
@@ -65,7 +25,7 @@ def probe_cluster(address: ClusterAddress) -> Cluster:
     if address.config is not None:
         option = f"-c {shlex.quote(address.config[0])}"
     results = _query(address.urls, address)
-    cluster_id, members = _members(response for _, response in results.values())
+    cluster_id, members = find_members(response for _, response in results.values())
     configured = address.with_spares(members).configured_urls
     results |= _query([url for url in members.values() if url not in results], address)
     ids = {url: peer_id for peer_id, url in (*configured.items(), *members.items())}
@@ -74,7 +34,8 @@ def probe_cluster(address: ClusterAddress) -> Cluster:
         peer_id = ids.get(url) or (response.status or {}).get("id", url)
         # A peer can have several URLs: an outdated URL in the file, or a URL that works only on this host.
         if peer_id not in peers or peers[peer_id].response.config is None:
-            failure = _explain_no_response(peer_id, url, connection, response, address)
+            failure = _explain_stop(peer_id, address) if connection == "not running" else None
+            failure = failure or explain_no_response(peer_id, url, connection, response)
             peers[peer_id] = Peer(peer_id, url, response, failure)
     members = members or configured or {peer.id: peer.url for peer in peers.values()}
     # Members may keep their unencrypted URLs until all clients have keys.
@@ -87,13 +48,13 @@ def _query(urls: Sequence[str], address: ClusterAddress) -> dict[str, tuple[str,
     """Map each URL to the result of `_connect` and the peer's response."""
     with ThreadPoolExecutor(len(urls) or 1) as executor:
         connections = dict(zip(urls, executor.map(lambda url: _connect(url, address), urls), strict=True))
-    reachable = [url for url, connection in connections.items() if connection not in _CONNECTION_FAILURES]
+    reachable = [url for url, connection in connections.items() if connection not in CONNECTION_FAILURES]
     responses = query_peers(reachable, timeout=address.timeout, with_status=True, **address.credentials)
     return {url: (connection, responses.get(url, PeerResponse())) for url, connection in connections.items()}
 
 
 def _connect(url: str, address: ClusterAddress) -> str:
-    """Test the ZMTP handshake. Return "" on success, and otherwise a key of `_CONNECTION_FAILURES`."""
+    """Test the ZMTP handshake. Return "" on success, and otherwise a key of `CONNECTION_FAILURES`."""
     _, key = split_key(url)
     try:
         with socket.create_connection(host_and_port(url), address.timeout) as connection:
@@ -114,40 +75,6 @@ def _connect(url: str, address: ClusterAddress) -> str:
     if (mechanism == ENCRYPTED) == (address.keys is not None and key != NO_KEY):
         return ""
     return "keys needed" if address.keys is None else "no keys"
-
-
-def _members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
-    """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
-    # The (is leader, term, members) that each peer reports, by cluster ID.
-    clusters: dict[str | None, list[tuple[bool, int, Peers]]] = defaultdict(list)
-    last_indexes: dict[str | None, int] = defaultdict(int)
-    for response in responses:
-        if response.config is not None and response.log is not None:
-            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
-            last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
-    # zmq-raft peers have no cluster ID, so they match any cluster.
-    unknown = clusters.pop(None, [])
-    # A peer that has started a new cluster must not outvote the only peer with data.
-    cluster_id, reports = max(
-        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
-    )
-    *_, members = max([*reports, *unknown], default=((),))
-    return cluster_id, dict(members)
-
-
-def _explain_no_response(
-    peer_id: str, url: str, connection: str, response: PeerResponse, address: ClusterAddress
-) -> Finding | None:
-    """Return why a peer does not respond, if known."""
-    if connection in _CONNECTION_FAILURES:
-        if connection == "not running" and (reason := _explain_stop(peer_id, address)) is not None:
-            return reason
-        message, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in _CONNECTION_FAILURES[connection])
-        return Finding(connection, (peer_id,), message, remedy)
-    if isinstance(response.problem, Problem) and response.problem.failure.is_key_error:
-        message, _, remedy = response.problem.partition(": ")
-        return Finding("wrong key", (peer_id,), f"{peer_id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
-    return None
 
 
 def _explain_stop(peer_id: str, address: ClusterAddress) -> Finding | None:

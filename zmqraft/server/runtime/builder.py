@@ -6,7 +6,6 @@ The data directory is locked before anything in it is opened. If a later step fa
 from __future__ import annotations
 
 import contextlib
-import importlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
@@ -65,22 +64,6 @@ def make_state_machine(settings: Settings) -> StateMachineBase:
     if settings.broadcast.url is None:
         return _NoStateMachine()
     return BroadcastStateMachine.from_settings(settings, StatePersistence.open(settings.data.state_path))
-
-
-def web_monitor(settings: Settings, get_peer: Callable[[], object]) -> contextlib.AbstractContextManager[object]:
-    """Return a context manager that serves the web monitor if that is enabled, or raise ConfigurationError."""
-    if not settings.webmonitor.enable:
-        return contextlib.nullcontext()
-    try:
-        # Loaded by name, like a plugin: it is an optional extra that is built on top of the peers.
-        server = importlib.import_module("zmqraft.monitor.server")
-    except ModuleNotFoundError as error:
-        raise ConfigurationError(
-            f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or remove www and "
-            "webmonitor.enable from the settings"
-        ) from error
-    serving: contextlib.AbstractContextManager[object] = server.serving(settings.webmonitor, get_peer)
-    return serving
 
 
 def build_peer(

@@ -1,6 +1,7 @@
-"""The checks of ``zmqraft doctor``, which turn the state of a cluster into findings.
+"""The checks of ``zmqraft doctor`` and of the dashboard, which turn the state of a cluster into findings.
 
-Checks do no I/O, so they all see the same point in time.
+Checks do no I/O, so they all see the same point in time. The dashboard has no login, so a check must pass any error
+text or file path through `Cluster.quote`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from zmqraft.client import LogInfo
+from zmqraft.protocol.outgoing import Problem
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.utils import PeerResponse
@@ -47,6 +49,41 @@ _LINK_REMEDIES: Final = {
 _LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this address, and check both peers' logs."
 #: Matches the reason for a compaction that consumers block. Consumer names can occur in other reasons too.
 _BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
+#: The message and remedy for each kind of connection failure.
+CONNECTION_FAILURES: Final = {
+    "not running": (
+        "{id} is not running, or is still starting: nothing is listening at {url}.",
+        "Start it with the same command as before. If it crashed, the last line of its log has the reason.",
+    ),
+    "unknown host": (
+        "The host name of {id} does not resolve: {url}.",
+        "Check the URL, and DNS on this host.",
+    ),
+    "unreachable": (
+        "The host of {id} is unreachable: {url} does not respond.",
+        "Check that the host is up, and that no firewall blocks the port.",
+    ),
+    "frozen": (
+        "{id} accepts connections at {url} but sends no handshake: it is frozen, or another service uses the port.",
+        "Check which process listens there. If it is {id}, it is suspended or its host is overloaded: restart it.",
+    ),
+    "connection closed": (
+        "{id} accepts connections at {url} and closes them without a response.",
+        "If {id} is behind a proxy or a forwarded port, check that it is running.",
+    ),
+    "other service": (
+        "Another service is listening at {url}, the URL of {id}.",
+        "Stop that service, and start {id}.",
+    ),
+    "no keys": (
+        "{id} does not use encryption, but this client does.",
+        "Set keys in the configuration file of {id}, and restart it.",
+    ),
+    "keys needed": (
+        "{id} accepts only encrypted connections, but no key was given.",
+        "Use --keys FILE, or set keys in the configuration file.",
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -100,6 +137,12 @@ class Cluster:
     id: str | None
     #: The command-line option that selects the cluster, such as "-c cluster.yaml".
     option: str
+    #: Whether the findings are for readers who are not authenticated.
+    is_public: bool = False
+
+    def quote(self, detail: str) -> str:
+        """Return the end of a sentence that cites an error text or a file path, if the reader may see it."""
+        return " (zmqraft doctor has the details)" if self.is_public else f": {detail}"
 
     @cached_property
     def reachable(self) -> list[Peer]:
@@ -142,6 +185,36 @@ class Cluster:
         logs = [(peer, peer.response.log) for peer in self.up if peer.response.log is not None]
         leaders = [(peer, log) for peer, log in logs if log.is_leader]
         return max(leaders, key=lambda leader: leader[1].term, default=None)
+
+
+def find_members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
+    """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
+    # The (is leader, term, members) that each peer reports, by cluster ID.
+    clusters: dict[str | None, list[tuple[bool, int, tuple[tuple[str, str], ...]]]] = defaultdict(list)
+    last_indexes: dict[str | None, int] = defaultdict(int)
+    for response in responses:
+        if response.config is not None and response.log is not None:
+            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
+            last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
+    # zmq-raft peers have no cluster ID, so they match any cluster.
+    unknown = clusters.pop(None, [])
+    # A peer that has started a new cluster must not outvote the only peer with data.
+    cluster_id, reports = max(
+        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
+    )
+    *_, members = max([*reports, *unknown], default=((),))
+    return cluster_id, dict(members)
+
+
+def explain_no_response(peer_id: str, url: str, connection: str, response: PeerResponse) -> Finding | None:
+    """Return why a peer does not respond, if known. ``connection`` is a key of `CONNECTION_FAILURES`, or ""."""
+    if connection:
+        message, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in CONNECTION_FAILURES[connection])
+        return Finding(connection, (peer_id,), message, remedy)
+    if isinstance(response.problem, Problem) and response.problem.failure.is_key_error:
+        message, _, remedy = response.problem.partition(": ")
+        return Finding("wrong key", (peer_id,), f"{peer_id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
+    return None
 
 
 def run_checks(cluster: Cluster) -> list[Finding]:
@@ -550,7 +623,7 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "disk full" if peer in low_on_space else "disk filling",
                 (peer.id,),
-                f"The disk of {peer.id} is nearly full: {peer.status['diskShortage']}."
+                f"The disk of {peer.id} is nearly full{cluster.quote(peer.status['diskShortage'])}."
                 if peer in low_on_space
                 else f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
                 "Free up disk space, enable snapshots (data.compact.afterEntries), or use a larger disk.",
@@ -653,7 +726,7 @@ def _replicas(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "failed replica",
             (peer_id,),
-            f"The replica of {peer_id} has failed: {failure}.",
+            f"The replica of {peer_id} has failed{cluster.quote(failure)}.",
             "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
             "peers. If the failure returns, restore a backup."
             if is_total
@@ -679,7 +752,7 @@ def _migrations(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "failed migration",
                 (peer_id,),
-                f"The migration of {name} has failed on {peer_id}: {error}.",
+                f"The migration of {name} has failed on {peer_id}{cluster.quote(error)}.",
                 f"The log of {peer_id} has the details. Deploy a fix, or roll back to the previous code.",
             )
         waiting |= objects["waitingMigrations"]
@@ -708,12 +781,13 @@ def _commands(cluster: Cluster) -> Iterator[Finding]:
     for peer_id, objects in cluster.objects.items():
         for incident in objects["incidents"]:
             key, age = (incident["command"], incident["kind"]), incident["ageSeconds"]
-            if age < latest.get(key, (_INCIDENT_WINDOW_S,))[0] and (finding := _incident(peer_id, objects, incident)):
+            if age < latest.get(key, (_INCIDENT_WINDOW_S,))[0] and (finding := _incident(cluster, peer_id, incident)):
                 latest[key] = (age, finding)
     yield from (latest[key][1] for key in sorted(latest))
 
 
-def _incident(peer_id: str, objects: Mapping[str, Any], incident: Mapping[str, Any]) -> Finding | None:
+def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
+    objects = cluster.objects[peer_id]
     name, kind, detail = incident["command"], incident["kind"], incident["detail"]
     count, calls = objects["commands"][name][kind], objects["commands"][name]["calls"]
     often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
@@ -721,7 +795,7 @@ def _incident(peer_id: str, objects: Mapping[str, Any], incident: Mapping[str, A
         remedy = (
             f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
         )
-        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}: {detail}.", remedy)
+        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}{cluster.quote(detail)}.", remedy)
     if kind == "aborted":
         remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
         return Finding("aborted command", (peer_id,), f"{name} exceeded its time limit of {detail} {often}.", remedy)
@@ -739,8 +813,8 @@ def _timers(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "failing timer",
             (),
-            f"A timer for {name} has failed in attempt {timer['attempts']:,}: {timer['error']}. Failing timers in "
-            f"total: {objects['failingTimers']:,}.",
+            f"A timer for {name} has failed in attempt {timer['attempts']:,}{cluster.quote(timer['error'])}. "
+            f"Failing timers in total: {objects['failingTimers']:,}.",
             f"Deploy code in which {name} exists, accepts the stored arguments, and returns. Timers are retried "
             "until they succeed.",
         )
@@ -777,11 +851,12 @@ def _orphans(cluster: Cluster) -> Iterator[Finding]:
 
 def _elections(cluster: Cluster) -> Iterator[Finding]:
     cutoff = time.time() - _LEADER_CHANGES_WINDOW_S
+    # By term, because a follower also records it when it regains contact with the same leader.
     elections = [
-        [reason for leader, _, seconds, reason in peer.status["leaders"] if leader is not None and seconds > cutoff]
+        {term: reason for leader, term, at, reason in peer.status["leaders"] if leader is not None and at > cutoff}
         for peer in cluster.zmqraft_peers
     ]
-    reasons = max(elections, key=len, default=[])
+    reasons = [*max(elections, key=len, default={}).values()]
     if len(reasons) > _LEADER_CHANGES_MAX:
         yield Finding(
             "many elections",
@@ -794,6 +869,10 @@ def _elections(cluster: Cluster) -> Iterator[Finding]:
 
 def _exposed(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.zmqraft_peers:
+        if cluster.is_public and peer.status["exposed"]:
+            message = f"Some files on the host of {peer.id} have unsafe permissions."
+            yield Finding("exposed files", (peer.id,), message, "Run zmqraft doctor for the details.")
+            continue
         for path, mode in peer.status["exposed"].items():
             yield Finding(
                 "exposed files",
