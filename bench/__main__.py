@@ -17,6 +17,7 @@ from bench.scenarios.clients import clients
 from bench.scenarios.compare import compare
 from bench.scenarios.floods import floods
 from bench.scenarios.goals import goals
+from bench.scenarios.large import large
 from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
 from bench.scenarios.profiling import profile
@@ -41,6 +42,7 @@ cli = click.Group(
         goals,
         idle,
         install_zmq_raft,
+        large,
         log,
         memory,
         monitoring,

@@ -61,6 +61,12 @@ def test_subscribers(bench: Bench) -> None:
     assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M), errors
 
 
+def test_large(bench: Bench) -> None:
+    status, output, errors = bench("large --keys 1500 --seconds 0.2 --in-flight 5")
+    assert status == 0, errors
+    assert len(re.findall(r"^\| .* \| +[≤≥] .* \| +(met|missed) \|$", output, re.M)) == 7
+
+
 def test_log(bench: Bench) -> None:
     status, output, errors = bench("log --entries 3000 --size 20")
     assert status == 0, errors
