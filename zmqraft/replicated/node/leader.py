@@ -55,6 +55,8 @@ _SLICE_SECONDS: Final = 0.05
 #: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
 _TRANSFERS_MAX: Final = 4
 _TRANSFER_TTL: Final = 30.0
+#: The idle seconds after the last part, which may have to be sent again. Meanwhile, the state keeps replaced records.
+_FINISHED_TRANSFER_TTL: Final = 2.0
 
 StartWorker = Callable[[str, Steps[None]], Worker]
 
@@ -113,7 +115,7 @@ class Leader:
         self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
         # Requests that wait for a new entry, with their deadlines.
         self._polls: deque[tuple[float, Request]] = deque()
-        # By index: the states that replicas are copying, and when each was last requested.
+        # By index: the states that replicas are copying, and when each expires.
         self._transfers: dict[int, tuple[State, float]] = {}
         self._read_jobs: deque[tuple[Request, Steps[Response]]] = deque()
         self._reader: Worker | None = None
@@ -201,7 +203,7 @@ class Leader:
         while self._polls and self._polls[0][0] <= now:
             self._poll(self._polls.popleft()[1], -math.inf)
         if self._transfers:
-            self._transfers = {key: each for key, each in self._transfers.items() if now < each[1] + _TRANSFER_TTL}
+            self._transfers = {key: each for key, each in self._transfers.items() if now < each[1]}
         return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
 
     def _respond(self, request: Request, response: Response | bytes) -> None:
@@ -339,6 +341,10 @@ class Leader:
         return POSTPONED + reason.encode()
 
     def _send_state(self, request: Request, operation: ReadState) -> None:
+        def on_last() -> None:
+            if index in self._transfers:
+                self._transfers[index] = (state, self._services.now() + _FINISHED_TRANSFER_TTL)
+
         index, transfers = operation.log_index, self._transfers
         if operation.cursor is None:
             # Each state that is kept holds on to old records, so replicas share one when there are many.
@@ -352,8 +358,8 @@ class Leader:
             self._respond(request, Response(Status.OK))
             return
         state, _ = transfers[index]
-        transfers[index] = (state, self._services.now())
-        self._in_background(request, _read_parts(state, operation.cursor))
+        transfers[index] = (state, self._services.now() + _TRANSFER_TTL)
+        self._in_background(request, _read_parts(state, operation.cursor, partial(self._peer.call_soon, on_last)))
 
     def _poll(self, request: Request, deadline: float | None = None) -> None:
         """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
@@ -371,11 +377,12 @@ class Leader:
         self._respond(request, Response(Status.OK, value, position))
 
 
-def _read_parts(state: State, cursor: tuple[str, bytes] | None) -> Steps[Response]:
+def _read_parts(state: State, cursor: tuple[str, bytes] | None, on_last: Callable[[], None]) -> Steps[Response]:
     yield from ()
     data = bytearray()
     for part in state.store.parts(cursor):
         data += part
         if len(data) >= BATCH_SIZE:
             return Response(Status.OK, (data, False), state.position)
+    on_last()
     return Response(Status.OK, (data, True), state.position)

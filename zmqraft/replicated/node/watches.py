@@ -36,6 +36,9 @@ from zmqraft.replicated.store.records import TABLE, changed_at_in_snapshot
 
 _T = TypeVar("_T")
 
+#: The number of revisions after which an earlier state is released, because it keeps replaced records in memory.
+_STATE_AGE_MAX: Final = 10_000
+
 _COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.history_size and history_ttl)"
 _REPLACED: Final = "the cluster has another history, as after a recovery or a restore from a backup"
 
@@ -161,6 +164,8 @@ class Watches:
         if watched and self._worker and any(name in watched and new[name] is not old.get(name) for name in new):
             self._state_before, self._has_changes = before, True
             self._worker.wake()
+        elif before.store.revision > self._state_before.store.revision + _STATE_AGE_MAX:
+            self._state_before = before
 
     # --- the worker ---------------------------------------------------------------------------------------------------
 
