@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar, cast, overload
@@ -52,7 +53,7 @@ from zmqraft.server.config.settings import (
     Settings,
     WebMonitorSettings,
 )
-from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.builder import build_peer, open_log
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
 
@@ -61,6 +62,9 @@ _R = TypeVar("_R")
 
 #: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
 _SWITCH_INTERVAL: Final = 0.001
+#: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
+#: Compaction deletes only whole files, and a restart verifies all that remain.
+_LOG_FILE_SIZE: Final = 32 * 1024 * 1024
 
 
 class RealPlatform:
@@ -104,8 +108,9 @@ def _member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | No
         return web_monitor(settings.webmonitor, lambda: node) if serves_monitor else None
 
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
+        log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
         # Of several workers, the one that holds the data directory also holds the monitor's port.
-        return build_peer(settings, state_machine=lambda _: member, stopped=stopped, while_locked=monitor())
+        return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=monitor())
 
     monitor()  # Report a missing package now, and in every worker.
     urls = settings.link_urls(dict(settings.peer_urls))

@@ -37,8 +37,10 @@ from zmqraft.client.io.driver import Driver
 from zmqraft.errors import CorruptionError
 from zmqraft.monitor.source import Source
 from zmqraft.protocol.url import split_key, with_key
+from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.peer import host
 from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.storage import SnapshotFile
 
 
 def set_members(cluster: Cluster, urls: dict[str, str]) -> None:
@@ -269,6 +271,40 @@ def test_log_is_compacted(single: Cluster) -> None:
     assert peer.options(idempotency_key="first").apply(shop.add, 5) == shop.total == 5
     HOOKS["cancel"] = lambda _: timer.cancel()
     assert peer.apply(shop.call, "cancel")
+
+
+@pytest.mark.parametrize("damage", ["none", "missing", "file", "records", "other term"])
+def test_restart_begins_at_deferred_snapshot(
+    single: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
+    """Without a usable one, the log is replayed, and is never compacted to the damaged one."""
+    peer, shop = single.start()
+    first = peer.apply(shop.settings.put, "a", 1)
+    peer.apply(shop.settings.put, "b", 2)
+    index = single.raft("a").compact().result(WAIT_TIMEOUT_S)
+    peer.apply(shop.settings.put, "c", 3)
+    peer.close()
+    (path,) = tmp_path.rglob("snap.next")
+    with contextlib.closing(SnapshotFile.open(path)) as snapshot:
+        term, data, context = snapshot.term, b"".join(snapshot.chunks()), snapshot.context
+    if damage == "missing":
+        path.unlink()
+    elif damage == "file":
+        path.write_bytes(path.read_bytes()[:-1])
+    elif damage != "none":
+        term, data = (term, data[:-1]) if damage == "records" else (term + 1, data)
+        SnapshotFile.create(path, index, term, [data], context=context, kept_max=0).close()
+    starts: list[int] = []
+    apply = Member.apply_entries
+    monkeypatch.setattr(Member, "apply_entries", lambda *a: (starts.append(a[1].first_index), apply(*a))[1])
+
+    peer, shop = single.start()
+    assert starts[0] == (index + 1 if damage == "none" else 1)
+    assert shop.settings.items() == {"a": 1, "b": 2, "c": 3}
+    changes = shop.settings.watch(peer, revision=first, timeout=WAIT_TIMEOUT_S)
+    assert [next(changes).key, next(changes).key] == ["b", "c"]
+    # The request returns the index of a snapshot that is still deferred, and otherwise takes a new one.
+    assert (single.raft("a").compact().result(WAIT_TIMEOUT_S) == index) == (damage == "none")
 
 
 def test_timer_fires_on_next_leader(cluster: Cluster) -> None:

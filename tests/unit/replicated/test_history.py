@@ -37,7 +37,7 @@ def test_snapshot_is_due_when_entries_outweigh_limit_and_state(log: FileLog) -> 
     limits = ObjectLimits(history_size=5000)
     history = History(log, limits, 0)
     assert [history.wants_snapshot(state(index), 0) for index in (0, 4, 5)] == [False, False, True]
-    assert [history.wants_snapshot(state(index, 8000), 0) for index in (7, 8)] == [False, True]
+    assert [history.wants_snapshot(state(index, 32_000), 0) for index in (7, 8)] == [False, True]
     assert [History(log, limits, 1).wants_snapshot(state(index), 0) for index in (5, 7)] == [False, True]
 
 

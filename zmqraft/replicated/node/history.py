@@ -1,7 +1,7 @@
 """The retained history: the snapshot at the start of the Raft log, and the entries since. All members keep it.
 
 A member writes a new snapshot when the history is too old or too large. The log is only compacted to that snapshot once
-the entries after it are a full history by themselves.
+the entries after it are a full history by themselves. A restart begins at the new snapshot, without waiting for that.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from zmqraft.replicated.store import entries
 
 #: The number of entries to search for one that has a header.
 _SEARCH_MAX: Final = 16
+#: A large state is saved after entries of this fraction of its size. Less often, restarts would be spent mostly on
+#: replaying them. More often, the disk would be busy with snapshots.
+_STATE_RATIO: Final = 4
 
 
 class History:
@@ -32,8 +35,7 @@ class History:
         first, last = self._log.first_index, state.position.log_index
         if last < first:
             return False
-        # A snapshot should not cost more than the entries that it replaces.
-        size_max = self._size_factor * max(self._limits.history_size, state.store.size)
+        size_max = self._size_factor * max(self._limits.history_size, state.store.size / _STATE_RATIO)
         return self._log.size_between(first, last) >= size_max or self._is_expired(first, state, wall_seconds)
 
     def retains(self, index: int, state: State, wall_seconds: float) -> bool:

@@ -24,7 +24,7 @@ class ObjectLimits:
         session_ttl: Seconds after which an idle client session expires.
         session_count: The maximum number of client sessions. Beyond it, the least recently used ones expire.
         history_ttl: Seconds for which the log retains transactions, unless they exceed ``history_size``.
-        history_size: Bytes of transactions that the log retains. It can hold twice as many, and a restart replays them.
+        history_size: Bytes of transactions that the log retains. It can hold twice as many. A restart replays as many.
 
     Raises:
         ConfigurationError: A value is not a positive number.

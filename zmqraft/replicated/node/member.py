@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import sys
 from collections import deque
@@ -29,6 +30,8 @@ from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
+
+logger = logging.getLogger(__name__)
 
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
 _HELD_COUNT_MAX: Final = 4096
@@ -156,17 +159,24 @@ class Member(ExclusiveStateMachine):
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self.delivered_index = snapshot.index
-        loader, chunks = SnapshotLoader(), iter(snapshot.chunks())
         try:
-            if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
-                raise CorruptionError("it does not contain replicated objects")
-            for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):
-                loader.feed(chunk)
-            store = loader.finish()
+            state = _load(snapshot)
         except CorruptionError as error:
             self.replica.fail(f"cannot load the snapshot up to entry {snapshot.index}: {error}")
         else:
-            self.replica.replace(State(Position(store.origin, snapshot.term, snapshot.index), store), force=False)
+            self.replica.replace(state, force=False)
+
+    def try_restore(self, snapshot: SnapshotBase) -> bool:
+        try:
+            state = _load(snapshot)
+        except CorruptionError as error:
+            logger.warning(
+                "%s: replaying the log instead of the snapshot of entry %d: %s", self._id, snapshot.index, error
+            )
+            return False
+        self.delivered_index = snapshot.index
+        self.replica.replace(state, force=False)
+        return True
 
     def wants_snapshot(self) -> bool:
         return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._peer.wall_seconds())
@@ -351,3 +361,14 @@ class Member(ExclusiveStateMachine):
                 "idempotencySizeMax": self._limits.idempotency_size,
             }
         }
+
+
+def _load(snapshot: SnapshotBase) -> State:
+    """Return the state in a snapshot. Raises CorruptionError."""
+    loader, chunks = SnapshotLoader(), iter(snapshot.chunks())
+    if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
+        raise CorruptionError("it does not contain replicated objects")
+    for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):
+        loader.feed(chunk)
+    store = loader.finish()
+    return State(Position(store.origin, snapshot.term, snapshot.index), store)

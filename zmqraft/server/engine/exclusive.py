@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
-from zmqraft.api import LogBase, PersistenceBase, StateMachineBase
+from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.api.state_machine import PeerHandle
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import Caller
@@ -51,8 +51,8 @@ class ExclusiveHandle(PeerHandle, Protocol):
 class ExclusiveStateMachine(StateMachineBase):
     """Base class of a state machine that is the only writer of its log.
 
-    The methods that this class adds run in the peer's thread, except for `check_log`. `tick` runs at the end of every
-    iteration, so it sees the deadlines that the other methods have set.
+    The methods that this class adds run in the peer's thread, except for `check_log` and `try_restore`. `tick` runs
+    at the end of every iteration, so it sees the deadlines that the other methods have set.
 
     Attributes:
         inline_size_max: Batches up to this many bytes are applied in the peer's thread if the applier thread is idle.
@@ -67,6 +67,15 @@ class ExclusiveStateMachine(StateMachineBase):
         Raises:
             ConfigurationError: The log holds data that this state machine cannot use.
         """
+
+    def try_restore(self, snapshot: SnapshotBase) -> bool:
+        """Like `restore`, at startup, for a snapshot whose compaction is deferred.
+
+        Returns:
+            False, with the state unchanged, if the snapshot is unusable. The peer then replays the log instead.
+        """
+        self.restore(snapshot)
+        return True
 
     def start(self, peer: ExclusiveHandle) -> None:  # type: ignore[override]
         """Initialize the state machine when the peer starts, before its loop runs."""

@@ -11,8 +11,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.api import LogBase, SnapshotBase, StateMachineBase
+from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch
+from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.server.engine.status import SECONDS, Histogram
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.local_updates import LocalUpdates
@@ -34,6 +36,27 @@ def restore_state(machine: StateMachineBase, snapshot: SnapshotBase) -> None:
     """Restore a state machine from a snapshot if it is behind the snapshot's index."""
     if machine.last_applied < snapshot.index:
         machine.restore(snapshot)
+
+
+def restore_at_startup(machine: StateMachineBase, log: LogBase) -> SnapshotBase:
+    """Restore a state machine from the newest usable snapshot.
+
+    An exclusive state machine defers compactions to retain history, which it need not replay. The log still has every
+    entry after its own snapshot, so nothing depends on the deferred one.
+
+    Returns:
+        The deferred snapshot if it was restored, and otherwise that of the log.
+    """
+    if isinstance(machine, ExclusiveStateMachine):
+        try:
+            deferred = log.find_snapshot()
+            # With the same term, the log has the same entries up to there (Log Matching Property).
+            if deferred is not None and log.term_at(deferred.index) == deferred.term and machine.try_restore(deferred):
+                return deferred
+        except StorageError as error:
+            logger.warning("replaying the log, because its newest snapshot is unreadable: %s", error)
+    restore_state(machine, log.snapshot)
+    return log.snapshot
 
 
 class Applier:

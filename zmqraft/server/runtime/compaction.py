@@ -110,11 +110,16 @@ class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
     Only `request` and `close` may be called from other threads. An ``exclusive`` state machine can trigger and defer
-    compactions.
+    compactions. ``restored`` is its result of `restore_at_startup`.
     """
 
     def __init__(
-        self, settings: Settings, engine: Engine, log: LogBase, exclusive: ExclusiveStateMachine | None = None
+        self,
+        settings: Settings,
+        engine: Engine,
+        log: LogBase,
+        exclusive: ExclusiveStateMachine | None = None,
+        restored: SnapshotBase | None = None,
     ) -> None:
         self._id = settings.id
         self._exclusive = exclusive
@@ -127,8 +132,9 @@ class Compactor:
         self._base = (configuration, index)
         self._host: CompactionHost
         # A complete snapshot whose compaction is deferred.
-        self._deferred: SnapshotBase | None = None
-        self._has_searched = False
+        self._deferred = None if restored is log.snapshot else restored
+        # A snapshot that could not be restored must not be found again, since it would replace the entries.
+        self._has_searched = exclusive is not None
         # The job in progress.
         self._job: _Job | None = None
         self._next_check = -math.inf
@@ -355,6 +361,7 @@ class Compactor:
                 )
         job.is_critical = True
         yield commit
+        replaced = [self._log.snapshot]
         # The leader may have installed a later snapshot in the meantime.
         if snapshot.index > self._log.snapshot.index:
             self._base = configuration_at(snapshot.index, self._log, self._base)
@@ -363,6 +370,8 @@ class Compactor:
             self._host.on_compacted(snapshot.index)
         self._deferred = None
         index = self._log.snapshot.index
+        # The last reference closes the file, and the kernel then takes time to free its blocks.
+        yield replaced.clear
         if job.install:
             yield self._remove_external
         return index

@@ -37,7 +37,7 @@ from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import HostLoop
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
-from zmqraft.server.runtime.applier import Applier, CapturedState, CaptureHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, CapturedState, CaptureHandler, restore_at_startup
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import LocalUpdates
@@ -512,12 +512,12 @@ class _PeerThread:
         self._state_machine = machine
         self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
         check_data(settings, machine, log, persistence)
-        restore_state(machine, log.snapshot)
+        restored = restore_at_startup(machine, log)
         self.engine = Engine(
             settings,
             log,
             persistence,
-            last_applied=machine.last_applied,
+            last_applied=max(machine.last_applied, restored.index),
             now=time.monotonic(),
             random=random,
             run_id=os.urandom(8),
@@ -528,7 +528,7 @@ class _PeerThread:
         if settings.keys is not None:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
             self._update_member_keys()
-        self.compactor = Compactor(settings, self.engine, log, exclusive)
+        self.compactor = Compactor(settings, self.engine, log, exclusive, restored)
         self.transfers = TransferRequests(self.engine.raft, self.engine.transfer)
         self.local_updates = LocalUpdates(settings, self.engine.last_applied, lambda: self.engine.cluster_id)
         self._sockets = sockets = PeerSockets(settings, self.engine, self._access, self._run_callbacks)

@@ -201,7 +201,7 @@ class Invariants(Agreement):
             raise Violation(
                 "durability", f"{peer.id} lost or changed some of {held} durable entries; it has {len(log)}"
             )
-        model.applied = peer.log.snapshot.index
+        model.applied = peer.running.last_applied
         self.on_restart(peer.id)
         self.configurations[peer.id] = peer.running.raft.configuration
 

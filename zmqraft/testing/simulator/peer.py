@@ -28,7 +28,7 @@ from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_state
+from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_at_startup
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
@@ -308,12 +308,12 @@ class SimulatedPeer:
         machine = self.machine = self._make_machine()
         self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
         check_data(self.settings, machine, self.log, self.persistence)
-        restore_state(machine, self.log.snapshot)
+        restored = restore_at_startup(machine, self.log)
         engine = self.engine = Engine(
             self.settings,
             self.log,
             self.persistence,
-            last_applied=max(machine.last_applied, self.log.snapshot.index),
+            last_applied=max(machine.last_applied, restored.index),
             now=self.now(),
             random=Random(self._random.random()),
             on_message=machine.on_message,
@@ -323,7 +323,7 @@ class SimulatedPeer:
         self.local_updates = _LocalUpdates(self, self._cluster, engine.last_applied)
         self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.on_apply)
         self.transfers = TransferRequests(engine.raft, engine.transfer)
-        self.compactor = Compactor(self.settings, engine, self.log, exclusive)
+        self.compactor = Compactor(self.settings, engine, self.log, exclusive, restored)
         self.compactor.attach(self)
         self._loop = HostLoop(engine, self, apply_size_max=self._apply_size_max)
         self._link = SimulatedHandle(self, self._cluster)
