@@ -79,7 +79,9 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
     notice(
         f"created {config} and {keys}.\n"
         f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / first}.\n"
-        f"Start each peer with its ID: zmqraft run -c {config} {first}"
+        # Without objects, `run` creates a plain log, on which an application's peer would then refuse to start.
+        f"Start each peer with its ID. In an application: Peer.from_config({str(config)!r}, objects, id={first!r})\n"
+        f"Or standalone: zmqraft run -c {config} --object MODULE:CLASS {first}"
     )
 
 

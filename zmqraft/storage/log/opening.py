@@ -335,9 +335,11 @@ def discard_log(
 ) -> LogContents:
     """Archive a log that a snapshot replaces, and return the contents of the new log, which has no file yet."""
     contents.close()
-    message = f"replacing the log, which ends with entry {contents.last_index}, with the snapshot of entry"
-    message += f" {snapshot.index} (term {snapshot.term}); the old log is kept under a timestamped name"
-    findings.on_repair(directory.path, message)
+    # Every new peer starts with an empty log, so replacing that is not worth a warning.
+    if contents.last_index:
+        message = f"replacing the log, which ends with entry {contents.last_index}, with the snapshot of entry"
+        message += f" {snapshot.index} (term {snapshot.term}); the old log is kept under a timestamped name"
+        findings.on_repair(directory.path, message)
     directory.archive()
     old = contents.requests
     empty = LogContents(requests=RequestIndex(old.ttl_ms, old.count_max, old.clock))
