@@ -28,7 +28,7 @@ sys.path.append(str(ROOT))
 os.environ |= {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
 
 project = "zmqraft"
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx.ext.viewcode"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx.ext.viewcode", "sphinx_copybutton"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "docs/*.rst", "tests/README.md"]
 exclude_patterns = [".*", "build", "dist", "site", "node_modules"]
@@ -47,6 +47,9 @@ html_theme = "furo"
 html_title = "zmqraft"
 html_copy_source = False
 html_theme_options = {"top_of_page_buttons": ["view"]}
+# Copy neither prompts nor output. A block of plain text is only output.
+copybutton_exclude = ".linenos, .gp, .go"
+copybutton_selector = "div:not(.highlight-text) > div.highlight > pre"
 pygments_dark_style = "github-dark"
 
 #: A group of pages in the README, and a page in it.
@@ -97,7 +100,7 @@ def finish(app: Sphinx, error: Exception | None) -> None:
     """Add index.html, and the images that the Markdown copies link to."""
     if error is None and app.builder.name == "html":
         shutil.copy(Path(app.outdir, f"{root_doc}.html"), Path(app.outdir, "index.html"))
-        for picture in Path(__file__).parent.glob("*.svg"):
+        for picture in (path for path in (ROOT / "docs").iterdir() if path.suffix in (".svg", ".png")):
             shutil.copy(picture, Path(app.outdir, "docs"))
 
 

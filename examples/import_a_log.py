@@ -1,4 +1,4 @@
-"""Import the log of a zmq-raft cluster into a replicated object. Each run resumes where the last one ended."""
+"""Import the log of another cluster into a replicated object. Each run resumes where the last one ended."""
 
 from itertools import islice
 

@@ -1,18 +1,5 @@
-"""The HTTP API of a ticket service, for three hosts with two workers each.
+"""The HTTP API of a ticket service. docs/tutorial.md runs it on one host, and then on three."""
 
-To try it on one machine, run these commands in three terminals:
-
-    PEER=a uvicorn app:app --port 8001 --workers 2
-    PEER=b uvicorn app:app --port 8002 --workers 2
-    PEER=c uvicorn app:app --port 8003 --workers 2
-
-    curl -X POST -H 'Idempotency-Key: 1' 'localhost:8001/seats/A1/hold?user=ada'
-    curl localhost:8002/seats
-
-Then edit box_office.py, and restart the hosts one by one. The seats stay as they are.
-"""
-
-import os
 from decimal import Decimal
 from typing import Annotated
 from uuid import UUID
@@ -25,12 +12,11 @@ from fastapi.responses import JSONResponse
 from zmqraft import CommandError, IdempotencyKeyError, RequestError
 from zmqraft.asyncio import Peer
 
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 # After 503, a client retries with the same idempotency key, on any host.
 STATUS_CODES = {SeatUnavailableError: 409, IdempotencyKeyError: 422, CommandError: 503, RequestError: 503}
 
 office = BoxOffice()
-peer = Peer(os.environ["PEER"], PEERS, office, data_dir="data", secret="tickets")
+peer = Peer.from_env(office)
 app = FastAPI(lifespan=peer.lifespan)
 
 

@@ -17,7 +17,7 @@ from zmqraft.server.config.validation import camel_case
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").glob("*.md"))]
 #: Base directories for the paths in a page.
-SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests"]
+SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests", ROOT / "examples/tickets"]
 
 
 def prose(page: Path) -> str:

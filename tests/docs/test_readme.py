@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from support.command import free_ports, run_command
-from support.local_cluster import wait_for
 from support.process import Process, run_checked
 
 ROOT = Path(__file__).parents[2]
@@ -87,31 +86,28 @@ def count(process: Process, peer_id: str) -> int:
 
 
 def test_readme_counter(pages: Pages) -> None:
-    program, three_peers = blocks(pages.read("README.md"), "python")
-    source = pages.directory / "counter.py"
-    source.write_text(program)
-    for first in (1, 3):
-        process = pages.start(f"{sys.executable} -W error counter.py a")
-        assert [count(process, "a") for _ in range(2)] == [first, first + 1]
-        process.close()
-
-    # Grow the cluster by editing the peer list.
-    source.write_text(re.sub(r"^PEERS = .*\n", lambda _: three_peers, program, flags=re.MULTILINE))
+    (program,) = blocks(pages.read("README.md"), "python")
+    (pages.directory / "counter.py").write_text(program)
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
-    highest = max(count(processes[peer_id], peer_id) for peer_id in "abc" for _ in range(2))
-    assert highest >= 10
-    list_members = f"zmqraft member list -k demo -u {re.findall(r'127[0-9.:]+', program)[0]}"
-    wait_for(lambda: len(pages.run(list_members).splitlines()) == 4, "three members")
+    numbers = [count(process, peer_id) for peer_id, process in processes.items()]
+    assert len(set(numbers)) == 3
     processes.pop("a").close()
     for peer_id, process in processes.items():
-        while count(process, peer_id) <= highest:
-            pass
-    assert count(pages.start(f"{sys.executable} -W error counter.py a"), "a") > highest
+        # Skip what it had printed before the kill.
+        numbers += [count(process, peer_id) for _ in range(len(process.output) + 1)]
+    assert count(pages.start(f"{sys.executable} -W error counter.py a"), "a") > max(numbers)
+
+
+def test_ci_runs_readme_test_command() -> None:
+    *_, install, test = blocks((ROOT / "README.md").read_text(encoding="utf-8"), "sh")[-1].strip().split(" && ")
+    script = (ROOT / ".ci/run").read_text(encoding="utf-8").replace(" --quiet", "")
+    assert f"\n{install} " in script
+    assert f"\n{test} | tee" in script
 
 
 def test_operations_commands(pages: Pages) -> None:
-    """Run every documented operator command, and the examples in docs/guide.md."""
-    operations, guide = pages.read("docs/operations.md"), pages.read("docs/guide.md")
+    """Run every documented operator command, and the examples in docs/log-layer.md."""
+    operations, guide = pages.read("docs/operations.md"), pages.read("docs/log-layer.md")
     documented = commands(operations) + commands(pages.read("docs/troubleshooting.md"))
     documented += [command for command in commands(pages.read("docs/backup.md")) if "data recover" in command]
 

@@ -209,27 +209,8 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     assert written() == expected
 
 
-def test_rolling_upgrade(cluster: ScriptCluster) -> None:
-    """The counter keeps increasing while the hosts are upgraded one at a time."""
-    for name in ("counter.py", "counter_2.py"):
-        write(cluster, name, ("sleep(1)", "sleep(0.1)"))
-    for peer in PEERS:
-        cluster.python(peer, "counter.py", peer)
-    for peer in PEERS:
-        cluster.wait_for_lines(peer, r"\w \d+")
-        cluster.kill(peer)
-        cluster.python(peer, "counter_2.py", peer)
-        if peer != "c":
-            cluster.wait_for_lines(peer, r"\w \d+", len(cluster.lines(peer)) + 1)
-    for peer in PEERS:
-        line = cluster.wait_for_lines(peer, r"\w \d+ \{.*\}")[-1]
-        assert re.search(r"'before': \d+, .*'[abc]': \d+", line)
-    numbers = [int(line.split()[1]) for peer in PEERS for line in cluster.lines(peer) if re.match(r"[abc] \d", line)]
-    assert len({*numbers}) == len(numbers)
-
-
-@pytest.mark.parametrize("name", ["visits_pysyncobj.py", "visits.py"])
-def test_pysyncobj_migration(cluster: ScriptCluster, name: str) -> None:
+@pytest.mark.parametrize("name", ["counter.py", "visits_pysyncobj.py", "visits.py"])
+def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
     write(cluster, name, ("sleep(1)", "sleep(0.1)"))
     for peer in PEERS:
         cluster.python(peer, name, peer)

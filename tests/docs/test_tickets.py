@@ -92,15 +92,17 @@ class Service:
         for old, new in itertools.chain(*edits):
             assert any(old in source for source in sources.values()), old
             sources = {file: source.replace(old, new) for file, source in sources.items()}
-        self.cluster.write(f"{name}/app.py", sources["app.py"])
-        (self.cluster.directory / name / "box_office.py").write_text(sources["box_office.py"], encoding="utf-8")
+        for file, source in sources.items():
+            (self.cluster.directory / name / file).write_text(source, encoding="utf-8")
         return name
 
     def start(self, release: str, hosts: str = HOSTS) -> None:
+        peers = ",".join(f"{host}={address}" for host, address in self.cluster.peers.items())
         for host in hosts:
+            env = {"ZMQRAFT_ID": host, "ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": "tickets", "ZMQRAFT_DATA_DIR": "data"}
             options = f"--app-dir {release} --port {self.ports[host]} --workers {WORKERS} --no-access-log"
             timeouts = f"--timeout-worker-healthcheck {WAIT_TIMEOUT_S:.0f}"
-            self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), *timeouts.split(), PEER=host)
+            self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), *timeouts.split(), **env)
         for process in (self.cluster.running[host] for host in hosts):
             process.wait_until(
                 lambda log=process.log: sum("startup complete" in line for line in log) == WORKERS, "the workers"

@@ -1,4 +1,4 @@
-"""``zmqraft state``, ``history``, ``backup`` and ``restore``."""
+"""``zmqraft state``, ``history``, ``backup`` and ``restore``. docs/test_tutorial.py undoes a command with them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command, write_config
 from support.local_cluster import SECRET as LOG_SECRET
-from support.local_cluster import running_cluster, wait_for
+from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
 from support.process import ZMQRAFT
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft import Client, HistoryLostError, KeyValue, Peer, Replicated, command
 from zmqraft.cli import archive
-from zmqraft.cli.keys import create_key
 from zmqraft.client import SnapshotChunk
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import entries
@@ -45,36 +44,6 @@ def records(*arguments: str | Path) -> list[Any]:
 class KeyValueCluster(ProcessCluster):
     command = (*ZMQRAFT, "kv", "run")
 
-    def options(self, key: str = "writer") -> tuple[str | Path, ...]:
-        return "-c", self.config, "--keys", self.keys / key, "--timeout", str(WAIT_TIMEOUT_S)
-
-
-def test_undoes_destructive_command(tmp_path: Path) -> None:
-    with KeyValueCluster(tmp_path, 3, has_keys=True) as cluster:
-        create_key(cluster.keys / "reader", "reader")
-        writer, reader, file = cluster.options(), cluster.options("reader"), tmp_path / "backup"
-        cluster.start()
-        for name in ("seats/1", "seats/2"):
-            printed("kv", "put", *writer, name, "sold")
-        expected = printed("state", *reader)
-        printed("kv", "delete", *writer, "--prefix", "seats/")
-        lost = int(printed("kv", "put", *writer, "later", "lost"))
-
-        _, culprit = records("history", *reader, "KeyValue", "--key", "seats/2")
-        assert (culprit["caller"], culprit["command"]) == ("writer", "KeyValue.delete_prefix")
-        succeeds("backup", *reader, file)
-        cluster.stop()
-        (tmp_path / "data").rename(tmp_path / "old")
-        succeeds("restore", "-c", cluster.config, "--before", str(culprit["revision"]), file, "2")
-        cluster.start()
-        wait_for(lambda: len(cluster.client().request_config().peers) == 3, "three members")
-
-        cluster.stop("2")
-        assert printed("state", *reader) == expected
-        assert printed("kv", "scan", *reader) == b"seats/1\tsold\nseats/2\tsold\n"
-        assert lost + 10**9 < int(printed("kv", "put", *writer, "new", "value")) < 2**53
-        assert [each["command"] for each in records("history", *reader)] == ["#jump", "KeyValue.put"]
-
 
 def test_restore_ends_watches_and_leases_and_never_repeats_tokens(tmp_path: Path) -> None:
     with KeyValueCluster(tmp_path, 1) as cluster:
@@ -89,6 +58,8 @@ def test_restore_ends_watches_and_leases_and_never_repeats_tokens(tmp_path: Path
                     if attempt == 0:
                         succeeds("backup", "-c", cluster.config, file)
                 if lost:
+                    assert tokens[0] + 10**9 < lock.token < 2**53
+                    assert records("history", "-c", cluster.config)[0]["command"] == "#jump"
                     with pytest.raises(HistoryLostError, match="another history"):
                         next(KeyValue.watch(client, revision=lost, timeout=WAIT_TIMEOUT_S))
                 lost = client.apply(KeyValue.put, "key", "lost")
