@@ -111,8 +111,8 @@ def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
 
 def test_settings_table_is_complete() -> None:
     table = {}
-    text = section("operations", "## Settings")
-    for names, default in re.findall(r"^\| (`[a-z].*?)(?: \*)? \| (.*?) ?\|", text, re.MULTILINE):
+    text = section("configuration", "## Settings")
+    for names, default in re.findall(r"^\| (`[a-z].*?) \| (.*?) ?\|", text, re.MULTILINE):
         first, *others = re.findall(r"`([^`]+)`", names)
         for name in (first, *(first.rpartition(".")[0] + other for other in others)):
             table[name] = json.loads(default.strip("`")) if default else MISSING

@@ -1,4 +1,4 @@
-"""Peer settings. See docs/operations.md, "Settings".
+"""Peer settings. See docs/configuration.md, "Settings".
 
 Names are snake_case here and camelCase in configuration files. Durations are in milliseconds, as in zmq-raft, and sizes
 in bytes. Every class validates its values on construction, including by `dataclasses.replace`, so a `Settings` object

@@ -1,4 +1,4 @@
-"""Binds listening sockets to URLs that may contain host names. See docs/operations.md, "Host names"."""
+"""Binds listening sockets to URLs that may contain host names. See docs/configuration.md, "Host names"."""
 
 from __future__ import annotations
 
