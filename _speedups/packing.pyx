@@ -1,7 +1,8 @@
 # cython: language_level=3, binding=True, auto_pickle=False
 """The loops that write and read values. zmqraft/replicated/store/codec/layout.py describes the format.
 
-Built-in types and plain dataclasses are handled here. Everything else goes to the registry, as in the fallback.
+Built-in types, plain dataclasses, enum members, and naive and UTC datetimes are handled here. Everything else goes to
+the registry, as in the fallback.
 """
 
 cimport cython
@@ -11,7 +12,9 @@ from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Realloc
 from cpython.object cimport PyObject_GenericSetAttr
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.stdint cimport int64_t, uint64_t
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy
+
+from datetime import UTC, datetime
 
 # Keep in sync with layout.py and _packing.py.
 cdef enum:
@@ -33,19 +36,19 @@ cdef enum:
     SIZE_MAX_BYTES = 64 * 1024 * 1024
     SMALL_TABLE = 1024
     PROBES_PER_KEY_MAX = 100
+    RECENT_COUNT = 64
 
 cdef object new_object = object.__new__
 cdef object missing = object()
+cdef object utc = UTC
+cdef object parse_datetime = datetime.fromisoformat
+# A datetime in ISO format. Without microseconds, it ends before the dot.
+cdef const char *ISO_PATTERN = b"0000-00-00T00:00:00.000000"
 
 
 def pack(value, registry, seen, unknown):
     """Encode a value. Mutable values are added to ``seen``, and instances in ``unknown`` keep those fields."""
-    cdef _Writer writer = _Writer.__new__(_Writer)
-    writer.registry = registry
-    writer.seen = seen
-    writer.unknown = unknown
-    writer.write(value, DEPTH_MAX)
-    return writer.since(0)
+    return write_value(value, plans_of(registry), registry, seen, unknown)
 
 
 def unpack(data, registry, adapt, is_frozen, instances):
@@ -53,20 +56,130 @@ def unpack(data, registry, adapt, is_frozen, instances):
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
+    return read_value(as_bytes(data), plans_of(registry), registry, adapt, None, is_frozen, instances)
+
+
+cdef class ScopeBase:
+    """The part of `Scope` that runs for every record. The subclass handles errors and other versions of classes."""
+
+    cdef readonly object _codec, _registry
+    cdef readonly dict _seen, _unknown
+    cdef readonly list _reads, _changes
+    cdef public bint _is_upgrade, _has_adapted, _has_volatile
+    cdef _Plans plans
+
+    def __init__(self, codec, is_upgrade):
+        self._codec = codec
+        self._registry = codec._registry
+        self.plans = plans_of(self._registry)
+        self._is_upgrade = is_upgrade
+        self._seen, self._unknown, self._reads, self._changes = {}, {}, [], []
+
+    def decode(self, data):
+        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        try:
+            record = as_bytes(data)
+            self._reads.append(record)
+            return read_value(record, self.plans, self._registry, None, self, False, self._reads)
+        except Exception as error:
+            self._raise_decode_error(error)
+
+    def encode(self, value, old=None):
+        """Return the record for a value, which is ``old`` itself if the value is unchanged.
+
+        The default of a new field is a change only if it is volatile, or in an upgrade.
+
+        Raises:
+            TypeError: As for `Codec.encode`.
+            ValueError: Likewise, or a mutable value was already encoded in this scope.
+        """
+        try:
+            new = write_value(value, self.plans, self._registry, self._seen, self._unknown)
+        except Exception as error:
+            self._raise_encode_error(error, value)
+        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+            return old
+        self._changes.append((old, value))
+        return new
+
+
+@cython.final
+@cython.internal
+cdef class _Plan:
+    """The attributes of a `Kind`, without the cost of looking them up."""
+
+    cdef object kind, cls
+    cdef bytes header
+    cdef tuple names
+    cdef dict members
+    cdef bint is_mutable, is_datetime
+
+
+@cython.final
+@cython.internal
+cdef class _Plans:
+    """The plans for the kinds of a registry."""
+
+    cdef dict by_class, by_header
+    # The plans that were last read, by a cheap hash of their header. A hit saves creating and hashing a string.
+    cdef list recent
+
+
+cdef _Plans plans_of(registry):
+    cdef _Plans plans = registry.compiled
+    cdef _Plan plan
+    if plans is None:
+        plans = _Plans.__new__(_Plans)
+        plans.by_class, plans.by_header, plans.recent = {}, {}, [None] * RECENT_COUNT
+        for kinds, target in ((registry.by_class, plans.by_class), (registry.by_header, plans.by_header)):
+            for key, kind in kinds.items():
+                target[key] = plan = _Plan.__new__(_Plan)
+                plan.kind, plan.cls, plan.header = kind, kind.cls, kind.header.encode("utf-8", "surrogatepass")
+                plan.names, plan.members = kind.plain_names, dict(kind.members) or None
+                plan.is_mutable, plan.is_datetime = kind.is_mutable, kind.cls is datetime
+        registry.compiled = plans
+    return plans
+
+
+cdef inline bytes as_bytes(data):
+    return data if type(data) is bytes else bytes(memoryview(data))
+
+
+cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
+    cdef _Writer writer = _Writer.__new__(_Writer)
+    writer.plans = plans
+    writer.registry = registry
+    writer.seen = seen
+    writer.unknown = unknown
+    writer.write(value, DEPTH_MAX)
+    return writer.since(0)
+
+
+cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen, list instances):
+    """Without ``adapt``, use the method of ``scope``, which is then only looked up if it is needed."""
     cdef _Reader reader = _Reader.__new__(_Reader)
-    cdef bytes owner = data if type(data) is bytes else bytes(memoryview(data))
-    reader.data = <const unsigned char *> PyBytes_AsString(owner)
-    reader.size = len(owner)
+    reader.data = <const unsigned char *> PyBytes_AsString(data)
+    reader.size = len(data)
     if reader.size > SIZE_MAX_BYTES:
         raise too_large()
+    reader.plans = plans
     reader.registry = registry
     reader.adapt = adapt
+    reader.scope = scope
     reader.is_frozen = is_frozen
     reader.instances = instances
     value = reader.read(DEPTH_MAX)
     if reader.position != reader.size:
         raise ValueError("the value is followed by other data")
     return value
+
+
+cdef inline void put_digits(char *text, int end, long number) noexcept:
+    """Overwrite the zeros before ``end``."""
+    while number:
+        end -= 1
+        text[end] = 48 + number % 10
+        number //= 10
 
 
 cdef too_large():
@@ -161,7 +274,8 @@ cdef class _Writer:
     cdef unsigned char *data
     cdef Py_ssize_t size, capacity
     cdef object registry
-    cdef dict by_class, seen, unknown
+    cdef _Plans plans
+    cdef dict seen, unknown
 
     def __dealloc__(self):
         PyMem_Free(self.data)
@@ -275,12 +389,10 @@ cdef class _Writer:
             return self.sorted_items(SET, value, depth - 1)
         if type(value) is frozenset:
             return self.sorted_items(FROZENSET, value, depth - 1)
-        if self.by_class is None:
-            self.by_class = self.registry.by_class
-        kind = self.by_class.get(type(value))
-        if kind is None:
+        plan = self.plans.by_class.get(type(value))
+        if plan is None:
             return self.write(self.registry.thaw(value), depth)
-        return self.instance(kind, value, depth - 1)
+        return self.instance(<_Plan> plan, value, depth - 1)
 
     cdef int claim(self, value) except -1:
         if self.seen is not None:
@@ -328,25 +440,59 @@ cdef class _Writer:
             self.append(encoded, len(encoded))
         return check_keys(self.registry, items, value, True)
 
-    cdef int instance(self, kind, value, int depth) except -1:
+    cdef int instance(self, _Plan plan, value, int depth) except -1:
         cdef bytes data
-        if self.seen is not None and kind.is_mutable:
+        if plan.is_mutable:
             self.claim(value)
         unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
-        if unknown is None:
-            header, names, encoded = kind.header, kind.plain_names, ()
-            parts = None if names is None else plain_parts(value, names)
-            if parts is None:
-                parts = kind.split(value)
-        else:
+        if unknown is not None:
             header, parts, encoded = unknown.split(depth)
-        self.head(OBJECT, 1 + len(parts) + len(encoded))
-        self.text(header)
+            self.head(OBJECT, 1 + len(parts) + len(encoded))
+            self.text(header)
+            for part in parts:
+                self.write(part, depth)
+            for data in encoded:
+                self.append(data, len(data))
+            return 0
+        parts = None
+        if plan.names is not None:
+            parts = plain_parts(value, plan.names)
+        elif plan.members is not None:
+            name = value._name_
+            if plan.members.get(name) is value:
+                self.header(plan, 1)
+                return self.write(name, depth)
+        elif plan.is_datetime:
+            zone = value.tzinfo
+            if zone is None or zone is utc:
+                self.header(plan, 4)
+                return self.datetime_parts(value, zone is utc)
+        if parts is None:
+            parts = plan.kind.split(value)
+        self.header(plan, len(parts))
         for part in parts:
             self.write(part, depth)
-        for data in encoded:
-            self.append(data, len(data))
         return 0
+
+    cdef inline int header(self, _Plan plan, Py_ssize_t count) except -1:
+        self.head(OBJECT, 1 + count)
+        return self.blob(STR, plan.header, len(plan.header))
+
+    cdef int datetime_parts(self, value, bint is_utc) except -1:
+        cdef char[26] text
+        cdef long microsecond = value.microsecond
+        memcpy(text, ISO_PATTERN, 26)
+        put_digits(text, 4, value.year)
+        put_digits(text, 7, value.month)
+        put_digits(text, 10, value.day)
+        put_digits(text, 13, value.hour)
+        put_digits(text, 16, value.minute)
+        put_digits(text, 19, value.second)
+        put_digits(text, 26, microsecond)
+        self.blob(STR, text, 26 if microsecond else 19)
+        self.integer(value.fold)
+        self.byte(0 if is_utc else NONE)
+        return self.byte(NONE)
 
 
 @cython.final
@@ -355,8 +501,8 @@ cdef class _Writer:
 cdef class _Reader:
     cdef const unsigned char *data
     cdef Py_ssize_t size, position
-    cdef object registry, adapt
-    cdef dict by_header
+    cdef object registry, adapt, scope
+    cdef _Plans plans
     cdef list instances
     cdef bint is_frozen
 
@@ -463,32 +609,66 @@ cdef class _Reader:
 
     cdef instance(self, Py_ssize_t count, int depth):
         cdef list parts
-        cdef Py_ssize_t start, i
-        header = self.read(depth)
-        if type(header) is not str:
+        cdef Py_ssize_t start = self.position, size = 0, i
+        cdef int tag = self.head(&size)
+        if not (SHORT_STR <= tag < NONE or tag == STR):
+            self.position = start
+            self.read(depth)
             raise ValueError("an object has no header")
-        if self.by_header is None:
-            self.by_header = self.registry.by_header
-        kind = self.by_header.get(header)
-        if kind is None:
-            shape, names = self.registry.parse_header(header, count)
-            parts = []
-            for name in names:
-                if name in shape.stored_names:
-                    parts.append(self.read(depth))
-                else:
-                    start = self.position
-                    self.skip(depth)
-                    parts.append(PyBytes_FromStringAndSize(<char *> self.data + start, self.position - start))
-            return self.adapt(shape, names, parts, self.is_frozen)
-        parts = self.items(count, depth)
-        names = kind.plain_names
-        if names is None or len(names) != count:
-            return kind.join_frozen(parts) if self.is_frozen else kind.join(parts)
-        value = new_object(kind.frozen_class if self.is_frozen else kind.cls)
+        cdef const unsigned char *text = self.take(size)
+        cdef Py_ssize_t slot = (size + 5 * text[size >> 1] + 11 * text[size - 1]) % RECENT_COUNT if size else 0
+        cdef _Plan plan = self.plans.recent[slot]
+        if plan is None or len(plan.header) != size or memcmp(<const char *> plan.header, text, size):
+            header = PyUnicode_DecodeUTF8(<char *> text, size, "surrogatepass")
+            plan = self.plans.by_header.get(header)
+            if plan is None:
+                return self.adapted(header, count, depth)
+            self.plans.recent[slot] = plan
+        if plan.is_datetime and count == 4 and (value := self.plain_datetime()) is not None:
+            return value
+        if plan.members is not None and count == 1:
+            name = self.read(depth)
+            if type(name) is str and (value := plan.members.get(name)) is not None:
+                return value
+            parts = [name]
+        else:
+            parts = self.items(count, depth)
+        if plan.names is None or len(plan.names) != count:
+            return plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts)
+        value = new_object(plan.kind.frozen_class if self.is_frozen else plan.cls)
         for i in range(count):
-            PyObject_GenericSetAttr(value, names[i], parts[i])
+            PyObject_GenericSetAttr(value, plan.names[i], parts[i])
         return value
+
+    cdef adapted(self, header, Py_ssize_t count, int depth):
+        cdef list parts = []
+        cdef Py_ssize_t start
+        shape, names = self.registry.parse_header(header, count)
+        for name in names:
+            if name in shape.stored_names:
+                parts.append(self.read(depth))
+            else:
+                start = self.position
+                self.skip(depth)
+                parts.append(PyBytes_FromStringAndSize(<char *> self.data + start, self.position - start))
+        return (self.adapt or self.scope._adapt)(shape, names, parts, self.is_frozen)
+
+    cdef plain_datetime(self):
+        """Read the parts of a naive or UTC datetime without a fold. For anything else, read nothing and return None."""
+        cdef const unsigned char *data = self.data + self.position
+        cdef Py_ssize_t left = self.size - self.position, size = data[0] - SHORT_STR if left else 0, i
+        cdef char[27] text
+        if size not in (19, 26) or left < size + 4:
+            return None
+        if data[size + 1] != 0 or data[size + 2] not in (0, NONE) or data[size + 3] != NONE:
+            return None
+        for i in range(size):
+            text[i] = data[1 + i]
+            if not (48 <= text[i] <= 57 if ISO_PATTERN[i] == 48 else text[i] == ISO_PATTERN[i]):
+                return None
+        text[size] = b"Z"
+        self.position += size + 4
+        return parse_datetime(PyUnicode_DecodeUTF8(text, size + (data[size + 2] == 0), NULL))
 
     cdef int skip(self, int depth) except -1:
         """Validate a value without building any instance, and return its tag."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, RareMutant, both, changed
+from support.mutant import Mutant, RareMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import manifests, migration
@@ -143,12 +143,16 @@ OBJECTS = (
         changed(Member, "tick", "(check_at := worker.check(now))", "(check_at := math.inf)"),
     ),
     # What is written can be read back.
-    Mutant("objects: one mutable value is stored in two places", "", changed(Scope, "encode", "self._seen", "{}")),
+    Mutant(
+        "objects: one mutable value is stored in two places",
+        "",
+        lambda: replaced(Scope, "encode", lambda encode: lambda self, *args: self._seen.clear() or encode(self, *args)),
+    ),
     # Mixed versions are normal.
     Mutant(
         "objects: old code drops the fields that it lacks",
         "",
-        changed(Scope, "encode", "self._unknown", "None"),
+        changed(Scope, "_adapt", "self._unknown[id(value)] = ", ""),
     ),
     RareMutant(
         "objects: leadership moves to any member that has the command",

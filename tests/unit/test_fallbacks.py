@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
+from zmqraft.replicated.store.codec import Codec
 
 SOURCES = Path(__file__).parents[2] / "_speedups"
 #: An instance of each class, because attributes set in a pure-Python __init__ are not visible on the class.
@@ -18,6 +19,7 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "MessageCodec": lambda module: module.MessageCodec("name", ("type",), "b", 1, False, b"x"),
     "EntryBatch": lambda module: module.EntryBatch.empty(1),
     "BatchBuilder": lambda module: module.BatchBuilder(),
+    "ScopeBase": lambda module: module.ScopeBase(Codec([]), False),
     "RequestIndex": lambda module: module.RequestIndex(),
     "ReplyQueue": lambda module: module.ReplyQueue(),
     "WaitingUpdates": lambda module: module.WaitingUpdates(),

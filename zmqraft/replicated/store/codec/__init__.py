@@ -10,9 +10,8 @@ finds the application's classes, and `registry` holds them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import pairwise
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from zmqraft.errors import DecodeError, shown
@@ -21,7 +20,7 @@ from zmqraft.replicated.store.codec.display import render
 from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
 from zmqraft.replicated.store.codec.kinds import RefusedError
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, MODEL_STATE, OBJECT, SEPARATOR, Cursor, Node
-from zmqraft.replicated.store.codec.packing import pack, unpack
+from zmqraft.replicated.store.codec.packing import ScopeBase, pack, unpack
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape
 
@@ -132,66 +131,14 @@ class Codec:
         return shape.join_frozen(parts) if is_frozen else shape.join(parts)
 
 
-class Scope:
+class Scope(ScopeBase):
     """Tracks aliases and unknown fields during one transaction. Not thread-safe.
 
     In an upgrade, missing required fields are left unset, defaults are written, and an instance that is passed to
     `unknown_fields` loses those fields.
     """
 
-    __slots__ = (
-        "_changes",
-        "_codec",
-        "_has_adapted",
-        "_has_volatile",
-        "_instances",
-        "_is_upgrade",
-        "_reads",
-        "_registry",
-        "_seen",
-        "_unknown",
-    )
-
-    def __init__(self, codec: Codec, is_upgrade: bool) -> None:
-        self._codec = codec
-        self._registry = codec._registry
-        self._is_upgrade = is_upgrade
-        #: The mutable values that were encoded, by id.
-        self._seen: dict[int, Any] = {}
-        self._unknown: dict[int, UnknownFields] = {}
-        #: The data that was decoded, each with the index of its first instance. With a list per record, a large scan
-        #: would spend half its time in the garbage collector.
-        self._reads: list[tuple[bytes, int]] = []
-        self._instances: list[Any] = []
-        #: The old record and the new value of each change.
-        self._changes: list[tuple[bytes | None, object]] = []
-        self._has_adapted = self._has_volatile = False
-
-    def decode(self, data: bytes) -> Any:
-        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
-        self._reads.append((data, len(self._instances)))
-        try:
-            return unpack(data, self._registry, self._adapt, False, self._instances)
-        except Exception as error:
-            raise _decode_error(error) from error
-
-    def encode(self, value: object, old: bytes | None = None) -> bytes:
-        """Return the record for a value, which is ``old`` itself if the value is unchanged.
-
-        The default of a new field is a change only if it is volatile, or in an upgrade.
-
-        Raises:
-            TypeError: As for `Codec.encode`.
-            ValueError: Likewise, or a mutable value was already encoded in this scope.
-        """
-        try:
-            new = pack(value, self._registry, self._seen, self._unknown)
-        except RefusedError as error:
-            raise self._registry.explain(error, value) from None
-        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
-            return old
-        self._changes.append((old, value))
-        return new
+    __slots__ = ()
 
     def claim(self, container: object) -> bool:
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
@@ -218,9 +165,12 @@ class Scope:
         # An instance that comes from none of the changed records, such as an argument, may be the replacement.
         records = {old for old, _ in self._changes}
         stored: set[int] = set()
-        for (data, start), (_, end) in pairwise([*self._reads, (b"", len(self._instances))]):
-            if bytes(data) in records:
-                stored.update(map(id, self._instances[start:end]))
+        is_changed = False
+        for read in self._reads:
+            if type(read) is bytes:
+                is_changed = read in records
+            elif is_changed:
+                stored.add(id(read))
         for _, value in self._registry.walk([value for _, value in self._changes]):
             if value.__class__ in lost and id(value) not in stored:
                 kept = self._unknown[id(value)].fields if id(value) in self._unknown else ()
@@ -240,6 +190,14 @@ class Scope:
             fields = UnknownFields(shape, value, unknown, self.decode, self._is_upgrade)
             self._unknown[id(value)] = _unknown_fields[id(value)] = fields
         return value
+
+    def _raise_decode_error(self, error: Exception) -> NoReturn:
+        raise _decode_error(error) from error
+
+    def _raise_encode_error(self, error: Exception, value: object) -> NoReturn:
+        if isinstance(error, RefusedError):
+            raise self._registry.explain(error, value) from None
+        raise error
 
     def _is_equivalent(self, old: bytes, new: bytes) -> bool:
         """Return whether ``new`` is just how this version of the code writes ``old``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from itertools import chain
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zmqraft.replicated.store.codec import layout
 from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, Cursor, check_container
@@ -43,6 +43,57 @@ def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, insta
     value = reader.read(DEPTH_MAX)
     reader.finish()
     return value
+
+
+class ScopeBase:
+    """The part of `Scope` that runs for every record. The subclass handles errors and other versions of classes."""
+
+    if TYPE_CHECKING:
+
+        def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any: ...
+        def _is_equivalent(self, old: bytes, new: bytes) -> bool: ...
+        def _raise_decode_error(self, error: Exception) -> NoReturn: ...
+        def _raise_encode_error(self, error: Exception, value: object) -> NoReturn: ...
+
+    def __init__(self, codec: Any, is_upgrade: bool) -> None:
+        self._codec = codec
+        self._registry: Registry = codec._registry
+        self._is_upgrade = is_upgrade
+        #: The mutable values that were encoded, by id.
+        self._seen: dict[int, Any] = {}
+        self._unknown: dict[int, UnknownFields] = {}
+        #: The data that was decoded, each followed by the instances in it. With a container per record, a large scan
+        #: would spend half its time in the garbage collector.
+        self._reads: list[Any] = []
+        #: The old record and the new value of each change.
+        self._changes: list[tuple[bytes | None, object]] = []
+        self._has_adapted = self._has_volatile = False
+
+    def decode(self, data: bytes) -> Any:
+        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        try:
+            self._reads.append(data := data if type(data) is bytes else bytes(memoryview(data)))
+            return unpack(data, self._registry, self._adapt, False, self._reads)
+        except Exception as error:
+            self._raise_decode_error(error)
+
+    def encode(self, value: object, old: bytes | None = None) -> bytes:
+        """Return the record for a value, which is ``old`` itself if the value is unchanged.
+
+        The default of a new field is a change only if it is volatile, or in an upgrade.
+
+        Raises:
+            TypeError: As for `Codec.encode`.
+            ValueError: Likewise, or a mutable value was already encoded in this scope.
+        """
+        try:
+            new = pack(value, self._registry, self._seen, self._unknown)
+        except Exception as error:
+            self._raise_encode_error(error, value)
+        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+            return old
+        self._changes.append((old, value))
+        return new
 
 
 class _Writer:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cache
+from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
@@ -41,9 +42,11 @@ class Kind:
 
     Attributes:
         plain_names: If not None, the parts are just these attributes, and the compiled loops access them directly.
+        members: For an enum, its members by name. The compiled loops look them up directly, too.
     """
 
     plain_names: tuple[str, ...] | None = None
+    members: Mapping[str, Any] = MappingProxyType({})
 
     def __init__(self, cls: type[Any], header: str, *, is_mutable: bool = False) -> None:
         self.cls = cls
@@ -90,7 +93,7 @@ class EnumKind(Kind):
     def __init__(self, cls: type[Enum], name: str) -> None:
         super().__init__(cls, ENUM_PREFIX + name)
         self.name = name
-        self.members: dict[str, Any] = dict(cls.__members__)
+        self.members = dict(cls.__members__)
 
     def split(self, value: Any) -> Sequence[Any]:
         if value._name_ in self.members and self.members[value._name_] is value:
@@ -157,6 +160,7 @@ def _join_zone(offset: int | None, name: str | None) -> Any:
 
 
 def _clock(cls: Any) -> Kind:
+    # Keep in sync with _speedups/packing.pyx, which handles naive and UTC datetimes itself.
     def split(value: Any) -> Sequence[Any]:
         zone = _split_zone(value)
         return value.replace(tzinfo=None).isoformat(), value.fold, *zone

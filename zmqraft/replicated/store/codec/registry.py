@@ -66,6 +66,8 @@ class Registry:
     """Maps classes and headers to their `Kind`. Immutable."""
 
     freeze = staticmethod(freeze)
+    #: The same maps in the form that the compiled loops need. They create it on first use.
+    compiled: object = None
 
     def __init__(self, classes: dict[str, list[type]]) -> None:
         self._classes = classes
