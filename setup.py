@@ -18,7 +18,18 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.sdist import sdist
 
 #: Keep in sync with zmqraft/_accel.py.
-MODULES = ["frames", "log_index", "request_index", "checksums", "zmq_io", "commit_loop", "fast_path", "tree", "packing"]
+MODULES = [
+    "frames",
+    "log_index",
+    "request_index",
+    "checksums",
+    "zmq_io",
+    "commit_loop",
+    "fast_path",
+    "tree",
+    "packing",
+    "kernel",
+]
 SOURCES = "_speedups"
 #: The path of each .pxd file must match the name of its module. Otherwise Cython silently does not find it.
 INCLUDE = f"{SOURCES}/include"

@@ -32,6 +32,7 @@ _MODULES: Final = (
     "fast_path",
     "tree",
     "packing",
+    "kernel",
 )
 
 

@@ -19,10 +19,10 @@ _PACKAGES: Final = {
     "commit_loop": "zmqraft.server.engine.clients",
     "fast_path": "zmqraft.server.engine",
     "packing": "zmqraft.replicated.store.codec",
-    "tree": "zmqraft.replicated.store",
+    **dict.fromkeys(("tree", "kernel"), "zmqraft.replicated.store"),
 }
 #: The names that a dispatcher takes from the fallback in both builds.
-_NOT_COMPILED: Final = {"tree": ("EMPTY", "Tree", "build")}
+_NOT_COMPILED: Final = {"tree": ("EMPTY", "Tree", "build"), "kernel": ("NUMBER_SIZE", "SIZE_MAX", "SPLICE_SIZE_MIN")}
 MODULES: Final = tuple(_PACKAGES)
 PURE: Final = "pure"
 COMPILED: Final = "compiled"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from support.mutant import Mutant, RareMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.keeper import LeaseKeeper
-from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node import executor, manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.leader import Leader
@@ -129,7 +129,7 @@ OBJECTS = (
     Mutant(
         "objects: a timer stays after it has fired",
         "",
-        changed(Executor, "_run_command", "transaction.cancel_timer(timer_id)", "pass"),
+        changed(executor, "_invoke", "transaction.cancel_timer(timer_id)", "pass"),
     ),
     # User code can only fail its own call.
     Mutant(

@@ -12,6 +12,9 @@ import pytest
 
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.records import EMPTY
+from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.transaction import Context
 
 SOURCES = Path(__file__).parents[2] / "_speedups"
 #: An instance of each class, because attributes set in a pure-Python __init__ are not visible on the class.
@@ -20,6 +23,8 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "EntryBatch": lambda module: module.EntryBatch.empty(1),
     "BatchBuilder": lambda module: module.BatchBuilder(),
     "ScopeBase": lambda module: module.ScopeBase(Codec([]), False),
+    "Items": lambda module: module.Items(EMPTY),
+    "TransactionBase": lambda module: module.TransactionBase(Definition("App", {}, Codec([])), {}, Context()),
     "RequestIndex": lambda module: module.RequestIndex(),
     "ReplyQueue": lambda module: module.ReplyQueue(),
     "WaitingUpdates": lambda module: module.WaitingUpdates(),

@@ -26,8 +26,8 @@ from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_re
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import Call, CallSession, Kind
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running
-from zmqraft.replicated.store.transaction import SIZE_MAX
 from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.runtime.local_updates import PrivateContext
 

@@ -28,10 +28,10 @@ from zmqraft.replicated.node.worker import Job
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog, Objects
+from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.locks import LOCKS, check_ttl
 from zmqraft.replicated.store.objects import BoundCommand, path_of, source_of
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.transaction import SIZE_MAX
 from zmqraft.replicated.store.view import View
 
 __all__ = ["Replicas", "SimulatedLease", "SimulatedPeer"]

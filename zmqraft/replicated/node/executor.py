@@ -119,6 +119,12 @@ def missing_method(services: Services, name: str, kind: str) -> str:
     return f"the code of the leader, {services.peer_id}, has no {lacking}"
 
 
+def _invoke(transaction: Transaction, target: Target, arguments: bytes, timer_id: int | None) -> Any:
+    if timer_id is not None:
+        transaction.cancel_timer(timer_id)
+    return as_result(target.function(transaction.draft(target.path), **transaction.scope.decode(arguments)))
+
+
 class Executor:
     """Continues from ``store``, which must be the state after the last entry in the leader's log.
 
@@ -155,6 +161,8 @@ class Executor:
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[Iterator[migration.Step], migration.Step]] = {}
         self._ages: dict[str, Age] = {}
+        # The objects whose commands can run without further checks.
+        self._ready: set[str] = set()
         self._reviewed_members: Sequence[str] | None = None
         self._reported_timers: set[str] = set()
         # By command: until when its timers get a short time limit.
@@ -220,7 +228,7 @@ class Executor:
 
     def _context(self, caller: Caller, *, is_upgrade: bool = False) -> Context:
         times, is_admin = (self._time_us, self._uptime_us), caller.role >= KeyRole.ADMIN
-        return Context(self._revision + 1, *times, caller.key, caller.name, is_admin, is_upgrade)
+        return Context(*times, caller.key, caller.name, is_admin, is_upgrade)
 
     def _commit(self, writes: WriteSet, record: bytes | None) -> None:
         self._spaces, self._revision = writes.spaces, writes.revision or self._revision
@@ -275,10 +283,15 @@ class Executor:
         results: list[bytes] = []
         now = self._services.now
         deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
+        context = self._context(caller)
         for name, key, arguments in batch.calls:
             if results and (self._size >= capacity or now() >= deadline):
                 break
-            results.append(result := (yield from self._call(name, key, arguments, caller)))
+            if key is None and name != DROP:
+                result = (yield from self._run_command(name, arguments, context, None)).result
+            else:
+                result = yield from self._call(name, key, arguments, caller)
+            results.append(result)
             capacity -= len(result)
         return results + [SKIPPED] * (len(batch.calls) - len(results))
 
@@ -292,29 +305,24 @@ class Executor:
                 return result
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
-        outcome = yield from self._run_command(name, arguments, caller, None)
+        outcome = yield from self._run_command(name, arguments, self._context(caller), None)
         if key is not None and outcome.error is None:
             writes = WriteSet(self._spaces)
             sessions.remember(writes, key, name, arguments, outcome.result, self._time_us)
             self._keep(writes)
         return outcome.result
 
-    def _run_command(self, name: str, arguments: bytes, caller: Caller, timer_id: int | None) -> Steps[Outcome]:
-        target = self._services.catalog.commands.get(name)
-        if (obstacle := self._obstacle(name, target)) is not None:
+    def _run_command(self, name: str, arguments: bytes, context: Context, timer_id: int | None) -> Steps[Outcome]:
+        services = self._services
+        target = services.catalog.commands.get(name)
+        is_ready = target is not None and target.definition.name in self._ready
+        if not is_ready and (obstacle := self._obstacle(name, target)) is not None:
             return obstacle
         assert target is not None
-        definition, path, function = target
-
-        def run(transaction: Transaction) -> Any:
-            if timer_id is not None:
-                transaction.cancel_timer(timer_id)
-            return as_result(function(transaction.draft(path), **transaction.scope.decode(arguments)))
-
-        transaction = Transaction(definition, self._spaces, self._context(caller))
-        services = self._services
+        transaction = Transaction(target.definition, self._spaces, context, self._revision + 1)
         is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
-        outcome = yield from services.invoker.transact(name, transaction, run, is_suspect=is_suspect)
+        args = (target, arguments, timer_id)
+        outcome = yield from services.invoker.transact(name, transaction, _invoke, args, is_suspect=is_suspect)
         if outcome.error is None:
             self._commit(transaction, outcome.record)
         elif outcome.is_aborted and timer_id is not None and not is_suspect:
@@ -375,7 +383,7 @@ class Executor:
         for count, timer_id in enumerate(timers.due_ids(schedule, self._time_us), 1):
             # An earlier timer of this round may have cancelled it.
             if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
-                outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
+                outcome = yield from self._run_command(timer.name, timer.arguments, self._context(_CLUSTER), timer_id)
                 if outcome.error is not None:
                     self._retry_timer(timer_id, timer, outcome)
             if count >= _CHUNK or self._size >= capacity or now() >= deadline:
@@ -408,7 +416,7 @@ class Executor:
                 self._advance(name, migration.migrate(definitions[name], lambda: self._spaces, members))
         for name, (steps, step) in sorted(self._migrations.items()):
             context = self._context(_CLUSTER, is_upgrade=step.is_upgrade)
-            transaction = Transaction(definitions[name], self._spaces, context)
+            transaction = Transaction(definitions[name], self._spaces, context, self._revision + 1)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
             if outcome.error is None:
                 self._commit(transaction, outcome.record)
@@ -425,3 +433,4 @@ class Executor:
             self._migrations.pop(name, None)
         else:
             self._migrations[name] = (steps, step)
+        self._ready = {root for root, age in self._ages.items() if age is Age.SAME and root not in self._migrations}

@@ -11,8 +11,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
-import msgpack
-
 from zmqraft.errors import CommandError, DecodeError, shown
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal
@@ -20,8 +18,9 @@ from zmqraft.replicated.node.worker import Aborted, Job, Steps
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import as_result
+from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running
-from zmqraft.replicated.store.transaction import SIZE_MAX, Transaction
+from zmqraft.replicated.store.transaction import Transaction
 from zmqraft.replicated.store.view import View
 
 logger = logging.getLogger(__name__)
@@ -98,28 +97,30 @@ class Invoker:
         self,
         name: str,
         transaction: Transaction,
-        function: Callable[[Transaction], Any],
+        function: Callable[..., Any],
+        args: tuple[Any, ...] = (),
         *,
         is_bulk: bool = False,
         is_suspect: bool = False,
     ) -> Steps[Outcome]:
-        """Run a transaction. After an error, discard it.
+        """Run ``function(transaction, *args)``. After an error, discard the transaction.
 
         ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short time limit.
         """
-        limit = "upgrade_timeout" if is_bulk else "command_timeout"
-        timeout = min(self._limits.command_timeout, _SUSPECT_TIMEOUT) if is_suspect else getattr(self._limits, limit)
-        job = Job(partial(self._run_transaction, name, transaction, function, is_bulk), timeout)
-        started_at = self._now()
-        ending = yield job
-        seconds = self._now() - started_at
-        if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
+        limits, now = self._limits, self._now
+        timeout = limits.upgrade_timeout if is_bulk else limits.command_timeout
+        if is_suspect:
+            timeout = min(timeout, _SUSPECT_TIMEOUT)
+        started_at = now()
+        ending = yield Job(partial(self._run_transaction, name, transaction, function, args, is_bulk), timeout)
+        seconds = now() - started_at
+        if seconds >= limits.slow_command and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
         transaction.close()
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), message)
-        return self._account(name, ending, seconds, limit)
+        return self._account(name, ending, seconds, "upgrade_timeout" if is_bulk else "command_timeout")
 
     def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
         """Run a query."""
@@ -128,14 +129,14 @@ class Invoker:
         return self._account(name, ending, self._now() - started_at, "command_timeout")
 
     def _run_transaction(
-        self, name: str, transaction: Transaction, function: Callable[[Transaction], Any], is_bulk: bool
+        self, name: str, transaction: Transaction, function: Callable[..., Any], args: tuple[Any, ...], is_bulk: bool
     ) -> Outcome:
         codec, size_max = transaction.definition.codec, self._limits.upgrade_size if is_bulk else SIZE_MAX
         try:
-            result = _encode_result(codec, name, transaction.run(function))
+            result = _encode_result(codec, name, transaction.run(function, args))
             if not transaction.writes:
                 return Outcome(result)
-            record = msgpack.packb((transaction.revision, transaction.context.caller_name, name, transaction.writes))
+            record = transaction.pack(name)
             if (size := len(record) + len(result)) > size_max:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
@@ -163,13 +164,14 @@ class Invoker:
             ending = Outcome(refusal(CommandError(message)), message)
         # The steps of a migration may be slow, and their failures are reported separately.
         if limit == "command_timeout":
-            self._count(name, ending, seconds)
+            counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
+            counters.calls += 1
+            counters.seconds += seconds
+            if ending.error is not None or seconds >= self._limits.slow_command:
+                self._count_incident(name, counters, ending, seconds)
         return ending
 
-    def _count(self, name: str, outcome: Outcome, seconds: float) -> None:
-        counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
-        counters.calls += 1
-        counters.seconds += seconds
+    def _count_incident(self, name: str, counters: _Counters, outcome: Outcome, seconds: float) -> None:
         if outcome.is_aborted:
             counters.aborted += 1
             self._incidents[name, "aborted"] = (self._now(), f"{self._limits.command_timeout:g} s")

@@ -17,119 +17,41 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
-from typing import Any, Final, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Final, Self, TypeVar, overload
 
+from zmqraft.replicated.store.kernel import Items
 from zmqraft.replicated.store.keys import decode_key, encode_key, key_range, lookup_key, prefix_range
-from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED, Space
+from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 _T = TypeVar("_T")
 
 _MISSING: Final[Any] = object()
-#: Stands for the record of a new item until the transaction ends and encodes it.
-_UNWRITTEN: Final = b""
 _NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
 
 
-class Owner(Protocol):
-    """The transaction or view that a stored collection belongs to."""
+def keys_of(items: Items, *, reverse: bool = False) -> Iterator[bytes]:
+    """Iterate over the encoded keys. Like a dict, raise RuntimeError if keys are added or deleted meanwhile."""
+    space = items.space
+    for key in space.keys(reverse=reverse):
+        yield key
+        if items.space is not space:
+            raise RuntimeError(f"{items.path or 'the collection'} changed size during iteration")
 
-    def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
-        """Return the value of a record."""
 
-    def writable(self, path: str, name: str) -> object:
-        """Raise RuntimeError unless the collection may be changed now."""
+def _range(items: Items, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[tuple[Any, Any]]:
+    """Iterate over items in key order, skipping those that are deleted meanwhile."""
+    space = items.space
+    for key, data in space.items(start, stop, reverse=reverse):
+        if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
+            yield decode_key(key), value
 
 
-class Items:
-    """The items of a collection by encoded key: a stored space, and the changes to it."""
-
-    __slots__ = ("_added", "_space", "deleted", "is_private", "owner", "path", "touched")
-
-    def __init__(self, space: Space, owner: Owner | None = None, path: str = "", *, is_private: bool = True) -> None:
-        self._space = space
-        # The new keys that `space` has yet to insert. Most commands never need that, so it is deferred.
-        self._added: list[bytes] = []
-        self.owner = owner
-        self.path = path
-        #: Whether values are private copies, which the caller may mutate and which must therefore be kept.
-        self.is_private = is_private
-        #: The values that were read or assigned, each with its stored record. New keys are in insertion order.
-        self.touched: dict[bytes, tuple[Any, bytes]] = {}
-        #: The stored keys that were deleted.
-        self.deleted: list[bytes] = []
-
-    @property
-    def space(self) -> Space:
-        """The current keys. It is replaced when, and only when, a key is added or deleted."""
-        if self._added:
-            space = self._space
-            for key in self._added:
-                space = space.write(key, _UNWRITTEN)
-            self._space, self._added = space, []
-        return self._space
-
-    def __len__(self) -> int:
-        return self._space.length + len(self._added)
-
-    def __contains__(self, key: bytes) -> bool:
-        return key in self.touched or self._space.get(key) is not None
-
-    def get(self, key: bytes, data: bytes | None = None) -> Any:
-        """Return a value, or `_MISSING`. ``data`` is the record, if the caller has it."""
-        if (item := self.touched.get(key)) is not None:
-            return item[0]
-        if self.owner is None or (data := data or self._space.get(key)) is None:
-            return _MISSING
-        value = self.owner.decode_item(self.path, key, data)
-        if self.is_private:
-            self.touched[key] = (value, data)
-        return value
-
-    def set(self, key: bytes, value: Any) -> None:
-        """Assign a value."""
-        if (data := self._record_to_change(key)) is None:
-            if self.owner is None:  # Several threads may read such a collection, so reads must not change it.
-                self._space = self.space.write(key, _UNWRITTEN)
-            else:
-                self._added.append(key)
-        self.touched[key] = (value, data or _UNWRITTEN)
-
-    def delete(self, key: bytes) -> bool:
-        """Delete an item without decoding it, and return whether it existed."""
-        if (data := self._record_to_change(key)) is None:
-            return False
-        if data:
-            self.deleted.append(key)
-        self.touched.pop(key, None)
-        self._space = self.space.write(key, None)
-        return True
-
-    def clear(self) -> None:
-        """Delete all items one by one, so that watchers see each deletion."""
-        for key in self.space.keys():  # noqa: SIM118
-            self.delete(key)
-
-    def _record_to_change(self, key: bytes) -> bytes | None:
-        if self.owner is not None:
-            self.owner.writable(self.path, "")
-        return self._space.get(key) if (item := self.touched.get(key)) is None else item[1]
-
-    def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
-        """Iterate over the keys. Like a dict, raise RuntimeError if keys are added or deleted meanwhile."""
-        space = self.space
-        for key in space.keys(reverse=reverse):
-            yield key
-            if self._added or self._space is not space:
-                raise RuntimeError(f"{self.path or 'the collection'} changed size during iteration")
-
-    def range(self, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[tuple[Any, Any]]:
-        """Iterate over items in key order, skipping those that are deleted meanwhile."""
-        space = self.space
-        for key, data in space.items(start, stop, reverse=reverse):
-            if (value := self.get(key, data if self._space is space else None)) is not _MISSING:
-                yield decode_key(key), value
+def _clear(items: Items) -> None:
+    """Delete all items one by one, so that watchers see each deletion."""
+    for key in items.space.keys():  # noqa: SIM118
+        items.delete(key)
 
 
 class _Keys(KeysView[_K]):
@@ -146,11 +68,11 @@ class _Values(ValuesView[_V]):
 
     def __iter__(self) -> Iterator[_V]:
         items = self._mapping._items
-        return map(items.get, items.keys())
+        return map(items.get, keys_of(items))
 
     def __reversed__(self) -> Iterator[_V]:
         items = self._mapping._items
-        return map(items.get, items.keys(reverse=True))
+        return map(items.get, keys_of(items, reverse=True))
 
 
 class _Pairs(ItemsView[_K, _V]):
@@ -193,9 +115,9 @@ class Table(MutableMapping[_K, _V]):
         return (encoded := lookup_key(key)) is not None and encoded in self._items
 
     def __getitem__(self, key: _K) -> _V:
-        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded)) is _MISSING:
+        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
             raise KeyError(key)
-        return cast(_V, value)
+        return value  # type: ignore[no-any-return]
 
     def __setitem__(self, key: _K, value: _V) -> None:
         self._items.set(encode_key(key), value)
@@ -205,10 +127,10 @@ class Table(MutableMapping[_K, _V]):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
-        return map(decode_key, self._items.keys())
+        return map(decode_key, keys_of(self._items))
 
     def __reversed__(self) -> Iterator[_K]:
-        return map(decode_key, self._items.keys(reverse=True))
+        return map(decode_key, keys_of(self._items, reverse=True))
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())})"
@@ -232,9 +154,7 @@ class Table(MutableMapping[_K, _V]):
     def get(self, key: _K, default: _V | _T) -> _V | _T: ...
     def get(self, key: _K, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded)) is _MISSING:
-            return default
-        return value
+        return default if (encoded := lookup_key(key)) is None else self._items.get(encoded, default)
 
     def keys(self) -> _Keys[_K]:
         """Return a view of the keys, in insertion order."""
@@ -260,7 +180,7 @@ class Table(MutableMapping[_K, _V]):
 
     def clear(self) -> None:
         """Remove all items. Each one counts toward the size limit of the transaction."""
-        self._items.clear()
+        _clear(self._items)
 
     def range(self, start: Any = None, stop: Any = None, *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items with ``start <= key < stop`` in key order, in O(log n + k).
@@ -275,7 +195,7 @@ class Table(MutableMapping[_K, _V]):
         Returns:
             An iterator of ``(key, value)`` pairs.
         """
-        return self._items.range(*key_range(start, stop), reverse)
+        return _range(self._items, *key_range(start, stop), reverse)
 
     def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.
@@ -287,7 +207,7 @@ class Table(MutableMapping[_K, _V]):
         Returns:
             An iterator of ``(key, value)`` pairs.
         """
-        return self._items.range(*prefix_range(prefix), reverse)
+        return _range(self._items, *prefix_range(prefix), reverse)
 
 
 class Queue(MutableSequence[_V]):
@@ -341,10 +261,10 @@ class Queue(MutableSequence[_V]):
         self._first += step < 0
 
     def __iter__(self) -> Iterator[_V]:
-        return map(self._items.get, self._items.keys())
+        return map(self._items.get, keys_of(self._items))
 
     def __reversed__(self) -> Iterator[_V]:
-        return map(self._items.get, self._items.keys(reverse=True))
+        return map(self._items.get, keys_of(self._items, reverse=True))
 
     def __eq__(self, other: object) -> bool:
         return [*self] == [*other] if isinstance(other, (Queue, deque, list)) else NotImplemented
@@ -396,7 +316,7 @@ class Queue(MutableSequence[_V]):
 
     def clear(self) -> None:
         """Remove all items. Each one counts toward the size limit of the transaction."""
-        self._items.clear()
+        _clear(self._items)
 
     def copy(self) -> deque[_V]:
         """Return a shallow copy as a deque."""

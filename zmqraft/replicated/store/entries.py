@@ -7,8 +7,8 @@ of the log is split into fragments, and takes effect with the last one.
 from __future__ import annotations
 
 import operator
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -88,12 +88,17 @@ def assemble(fragments: tuple[bytes, ...], data: bytes) -> tuple[tuple[bytes, ..
 
 def decode(data: bytes) -> tuple[Header, list[Committed]]:
     """Decode an entry that starts with `MAGIC`. Raises ValueError or TypeError if it is malformed."""
+    header, transactions = _unpack(data)
+    return header, [tuple.__new__(Committed, each) for each in transactions]
+
+
+def _unpack(data: bytes) -> tuple[Header, Iterator[Any]]:
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data))
     unpacker.feed(memoryview(data)[len(MAGIC) :])
-    header, *transactions = unpacker
+    header = next(unpacker, ())
     if tuple(map(type, header)) != (int, bytes, bytes, int, int, int, int):
         raise ValueError("invalid header")
-    return Header(*header), [tuple.__new__(Committed, each) for each in transactions]
+    return Header(*header), unpacker
 
 
 def apply(store: Store, term: int, data: bytes) -> Store:
@@ -108,7 +113,7 @@ def apply(store: Store, term: int, data: bytes) -> Store:
             return store._replace(fragments=fragments)
         if not entry.startswith(MAGIC):
             raise ReplicaFailedError("the entry is not a transaction")
-        header, transactions = decode(entry)
+        header, transactions = _unpack(entry)
         if (header.term, header.previous_id) != (term, store.entry_id):
             raise ReplicaFailedError("the entry was computed from another state than that of this replica")
         spaces = store.spaces.copy()
@@ -116,7 +121,7 @@ def apply(store: Store, term: int, data: bytes) -> Store:
             apply_writes(spaces, writes, operator.index(revision))
         after = Store(spaces, store.origin or header.entry_id, *header[2:6], term)
         checksum = after.checksum
-    except (ValueError, TypeError, AttributeError, IndexError, msgpack.UnpackException) as error:
+    except (ValueError, TypeError, AttributeError, IndexError, OverflowError, msgpack.UnpackException) as error:
         raise ReplicaFailedError(f"the entry is malformed: {error}") from error
     if checksum != header.checksum:
         raise ReplicaFailedError("the checksum of this replica differs from that of the leader")

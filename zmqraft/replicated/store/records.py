@@ -20,6 +20,7 @@ import msgpack
 
 from zmqraft.errors import CorruptionError
 from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.kernel import NUMBER_SIZE, SPLICE_SIZE_MIN, read_record, write_record
 
 #: The records of attributes that have a space of their own. No encoded value starts with 0xc1.
 TABLE: Final = b"\xc1table"
@@ -37,11 +38,8 @@ Splice: TypeAlias = tuple[bytes, int, bytes, int]
 #: data is True, creates an empty one that keeps the insertion order. Other spaces are created by their first record.
 Write: TypeAlias = tuple[str, bytes | None, bytes | Splice | bool | None]
 
-#: In an ordered space, each record ends with its sequence number, in this many bytes.
-_NUMBER_SIZE: Final = 6
 #: The head of a record contains lengths, which change with any insertion.
 _HEAD_SIZE: Final = 32
-_SPLICE_SIZE_MIN: Final = 512
 #: Approximate size of a part of a snapshot, in bytes.
 _PART_SIZE: Final = 128 * 1024
 #: In a snapshot, this and the name of an ordered space name the keys by sequence number.
@@ -66,15 +64,14 @@ class Space(NamedTuple):
 
     def get(self, key: bytes) -> bytes | None:
         """Return a record, or None."""
-        record = tree.get(self.records, key)
-        return record if record is None or self.order is None else record[:-_NUMBER_SIZE]
+        return read_record(self, key)
 
     def items(
         self, start: bytes | None = None, stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and records with ``start <= key < stop``, in key order."""
         items = tree.items(self.records, start, stop, reverse=reverse)
-        return items if self.order is None else ((key, record[:-_NUMBER_SIZE]) for key, record in items)
+        return items if self.order is None else ((key, record[:-NUMBER_SIZE]) for key, record in items)
 
     def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys in insertion order, or in key order if the space does not keep that."""
@@ -84,26 +81,7 @@ class Space(NamedTuple):
 
     def write(self, key: bytes, data: bytes | None, revision: int = 0) -> Space:
         """Return the space with a record replaced, or deleted if ``data`` is None."""
-        records, order, next_number, length, size, checksum, _ = self
-        seed = crc32(key)
-        if data is None:
-            records, old = tree.delete(records, key)
-            if order is not None and old is not None:
-                order, _old_key = tree.delete(order, old[-_NUMBER_SIZE:])
-        else:
-            if order is not None:
-                if (old := tree.get(records, key)) is not None:
-                    data += old[-_NUMBER_SIZE:]
-                else:
-                    order, _old_key = tree.put(order, number := next_number.to_bytes(_NUMBER_SIZE), key)
-                    data += number
-                    next_number += 1
-            records, old = tree.put(records, key, data)
-            length, size, checksum = length + 1, size + len(key) + len(data), checksum + crc32(data, seed)
-        if old is not None:
-            length, size, checksum = length - 1, size - len(key) - len(old), checksum - crc32(old, seed)
-        # The constructor of a NamedTuple would take as long as the rest of this method.
-        return tuple.__new__(Space, (records, order, next_number, length, size, checksum & _MASK, revision))
+        return write_record(self, key, data, revision)
 
 
 EMPTY: Final = Space()
@@ -122,16 +100,16 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
         if type(data) is tuple:
             old, (head, front, middle, back) = space.get(key) or b"", data
             data = b"".join((head, old[_HEAD_SIZE : _HEAD_SIZE + front], middle, old[len(old) - back :]))
-        spaces[name] = space.write(key, data, revision)  # type: ignore[arg-type]
+        spaces[name] = write_record(space, key, data, revision)  # type: ignore[arg-type]
 
 
 def splice(old: bytes | None, new: bytes) -> bytes | Splice:
     """Return ``new``, or a `Splice` if the records are large, so that a small change makes a small entry."""
-    if old is None or (limit := min(len(old), len(new))) < _SPLICE_SIZE_MIN:
+    if old is None or (limit := min(len(old), len(new))) < SPLICE_SIZE_MIN:
         return new
-    sizes = range(1, limit - _HEAD_SIZE + 1)
-    front = bisect_left(sizes, True, key=lambda size: not old.startswith(new[_HEAD_SIZE:][:size], _HEAD_SIZE))
-    back = bisect_left(sizes[: len(sizes) - front], True, key=lambda size: not old.endswith(new[-size:]))
+    view, sizes = memoryview(new), range(1, limit - _HEAD_SIZE + 1)
+    front = bisect_left(sizes, True, key=lambda size: not old.startswith(view[_HEAD_SIZE:][:size], _HEAD_SIZE))
+    back = bisect_left(sizes[: len(sizes) - front], True, key=lambda size: not old.endswith(view[-size:]))
     return new[:_HEAD_SIZE], front, new[_HEAD_SIZE + front : len(new) - back], back
 
 
@@ -142,8 +120,6 @@ def within(name: str, path: str) -> bool:
 
 class WriteSet:
     """Writes, and the spaces that result from them. The spaces that it starts from stay unchanged."""
-
-    __slots__ = ("revision", "spaces", "writes")
 
     def __init__(self, spaces: dict[str, Space], revision: int = 0) -> None:
         self.spaces = spaces.copy()
@@ -158,7 +134,7 @@ class WriteSet:
     def put(self, name: str, key: bytes, data: bytes | None) -> None:
         """Write a record, or delete it if ``data`` is None."""
         self.writes.append((name, key, data))
-        self.spaces[name] = self.spaces.get(name, EMPTY).write(key, data, self.revision)
+        self.spaces[name] = write_record(self.spaces.get(name, EMPTY), key, data, self.revision)
 
     def add(self, write: Write) -> None:
         """Add any write."""
@@ -315,7 +291,7 @@ class SnapshotLoader:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 
     def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
-        if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**_NUMBER_SIZE:
+        if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**NUMBER_SIZE:
             raise ValueError("invalid header of a space")
         records, order = self._trees[name], self._trees[_ORDER + name]
         space = Space(records.build(), order.build() if is_ordered else None, *fields)

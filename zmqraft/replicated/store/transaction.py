@@ -10,20 +10,19 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
-from zmqraft.replicated.store.collections import Items, Queue, Table, attach, items_of
+from zmqraft.replicated.store.collections import Queue, Table, attach, items_of, keys_of
+from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
-from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
-from zmqraft.replicated.store.records import MARKERS, NESTED, QUEUE, TABLE, Space, WriteSet, splice
+from zmqraft.replicated.store.objects import Replicated, attributes_of, running
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, WriteSet, splice
 from zmqraft.replicated.store.schema import Definition, stored_version
 
 _T = TypeVar("_T")
 
-#: The size limit of a record, of the arguments of a call, and of a transaction's writes and result, in bytes.
-SIZE_MAX: Final = 8 * 1024 * 1024
 COLLECTIONS: Final[dict[bytes, Any]] = {TABLE: Table, QUEUE: Queue}
 #: A timer id consists of the revision and a counter with this many bits.
 _TIMER_BITS: Final = 24
@@ -31,9 +30,8 @@ _TIMER_BITS: Final = 24
 
 @dataclass(slots=True)
 class Context:
-    """The circumstances of a transaction."""
+    """The circumstances of a transaction, which those of one batch share."""
 
-    revision: int = 0
     time_us: int = 0
     uptime_us: int = 0
     #: The caller's public key, the name of that key, and whether it has the admin role. Without keys, all are admins.
@@ -62,57 +60,33 @@ def _label(path: str, key: bytes | None) -> str:
     return path if key is None else f"{path}[{shown(decode_key(key))}]"
 
 
-class Transaction(WriteSet):
+class Transaction(TransactionBase, WriteSet):
     """The `Source` of the drafts of one command. It never changes the spaces that it starts from."""
 
-    __slots__ = ("_collections", "_loaded", "_timer_count", "context", "definition", "drafts", "is_open", "scope")
+    context: Context
+    definition: Definition
 
-    def __init__(self, definition: Definition, spaces: dict[str, Space], context: Context) -> None:
-        super().__init__(spaces, context.revision)
-        self.context = context
-        self.scope = definition.codec.scope(is_upgrade=context.is_upgrade)
-        #: False once the command has ended or was aborted.
-        self.is_open = True
-        self.drafts: dict[str, Replicated] = {}
-        self.definition = definition
-        self._collections: list[Items] = []
-        # The sizes of the plain attributes that were decoded, by path and name.
-        self._loaded: dict[tuple[str, str], int] = {}
-        self._timer_count = 0
-
-    def run(self, function: Callable[[Transaction], _T]) -> _T:
-        """Call ``function``, and add its changes to ``writes``. After an exception, discard the transaction."""
+    def run(self, function: Callable[..., _T], args: tuple[Any, ...] = ()) -> _T:
+        """Call ``function(self, *args)``, and add its changes to ``writes``. After an exception, discard all of it."""
         running.source = self
         try:
-            result = function(self)
-            placed: dict[int, str] = {}
-            for path, draft in self.drafts.items():
-                for name, value in attributes_of(draft).items():
-                    self._write_attribute(path, name, value, placed)
+            self._enter()
+            result = function(self, *args)
+            self._write_drafts()
             self.scope.finish()
             return result
         finally:
             running.source, self.is_open = None, False
 
-    def close(self) -> None:
-        """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
-        # Drafts and collections refer back to it. Such cycles would make the garbage collector run all the time.
-        self.is_open, self.drafts, self._collections = False, {}, []
-
-    def draft(self, path: str) -> Replicated:
-        """Return the private instance of an object."""
-        if (draft := self.drafts.get(path)) is None:
-            draft = self.drafts[path] = bind(object.__new__(self.definition.classes[path]), self, path)
-        return draft
-
     def largest_attribute(self) -> tuple[int, str]:
         """Return the size in bytes and the path of the largest plain attribute that was read."""
         # The thread of an aborted command may still be adding to the original.
-        return max(((size, ".".join(name)) for name, size in self._loaded.copy().items()), default=(0, ""))
+        return max(((len(data), path) for path, data, _ in self._loaded.copy().values()), default=(0, ""))
 
     def largest_scan(self) -> tuple[int, str]:
         """Return the number of touched items and the path of the collection with the most."""
-        return max(((len(items.touched), items.path) for items in self._collections), default=(0, ""))
+        collections = [items_of(value) for _, data, value in self._loaded.copy().values() if data in COLLECTIONS]
+        return max(((len(items.touched), items.path) for items in collections), default=(0, ""))
 
     # --- for drafts and collections -----------------------------------------------------------------------------------
 
@@ -129,40 +103,6 @@ class Transaction(WriteSet):
     def reading(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
 
-    def writable(self, path: str, name: str) -> Transaction:
-        if not self.is_open or running.source is not self:
-            raise RuntimeError(
-                f"{path} belongs to a command that has ended or runs in another thread; do not keep self or its "
-                "collections"
-            )
-        return self
-
-    def load(self, instance: Replicated, path: str, name: str) -> Any:
-        self.writable(path, name)
-        key, full_path = name.encode(), f"{path}.{name}"
-        data = self.space(path).get(key)
-        if data is None or (data == NESTED and full_path not in self.definition.classes):
-            raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
-        value: Any
-        if data not in MARKERS:
-            value = decode_at(self.scope.decode, data, full_path)
-            self._loaded[path, name] = len(data)
-            if self.context.is_upgrade and is_convertible(value, marker := self.definition.initial_record(path, key)):
-                # With unsupported keys, the upgrade has to convert the value itself.
-                with contextlib.suppress(TypeError, ValueError):
-                    value = COLLECTIONS[marker or b""](value)
-        elif data == NESTED:
-            value = self.draft(full_path)
-        else:
-            self._collections.append(items := Items(self.space(full_path), self, full_path))
-            value = attach(COLLECTIONS[data], items)
-        attributes_of(instance)[name] = value
-        return value
-
-    def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
-        self.writable(path, "")
-        return decode_at(self.scope.decode, data, path, key)
-
     def delete(self, instance: Replicated, path: str, name: str) -> None:
         key, loaded = name.encode(), attributes_of(instance)
         if self.definition.initial_record(path, key) is not None:
@@ -173,6 +113,7 @@ class Transaction(WriteSet):
         elif name not in loaded:
             raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
         loaded.pop(name, None)
+        self._loaded.pop((path, name), None)
 
     def add_timer(self, name: str, arguments: dict[str, Any], delay: float, lease: int | None) -> int:
         due_us = self.time_us + timers.microseconds("delay", delay) if lease is None else None
@@ -185,20 +126,40 @@ class Transaction(WriteSet):
     def cancel_timer(self, timer_id: int) -> bool:
         return timers.remove_timer(self, timer_id) is not None
 
-    # --- the write set ------------------------------------------------------------------------------------------------
+    # --- for the base class -------------------------------------------------------------------------------------------
 
-    def _encode(self, value: Any, old: bytes | None, path: str, key: bytes | None = None) -> bytes:
-        try:
-            data = self.scope.encode(value, old)
-        except (TypeError, ValueError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError
-            raise kind(f"cannot store {_label(path, key)}: {error}") from None
-        if len(data) > SIZE_MAX:
-            raise ValueError(
-                f"cannot store {_label(path, key)}: it has {len(data)} bytes, but the limit is {SIZE_MAX}; split it "
-                "into the items of a Table or Queue"
-            )
-        return data
+    def _load_marked(self, instance: Replicated, path: str, name: str, marker: bytes | None) -> Any:
+        full_path = f"{path}.{name}"
+        if marker in COLLECTIONS:
+            return attach(COLLECTIONS[marker], Items(self.spaces.get(full_path, EMPTY), self, full_path))
+        if marker == NESTED and full_path in self.definition.classes:
+            return self.draft(full_path)
+        if marker in (None, NESTED):
+            raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
+        raise DecodeError(f"cannot read {full_path}: this version of zmqraft does not know the record {shown(marker)}")
+
+    def _convert(self, value: Any, path: str, key: bytes) -> Any:
+        if is_convertible(value, marker := self.definition.initial_record(path, key)):
+            # With unsupported keys, the upgrade has to convert the value itself.
+            with contextlib.suppress(TypeError, ValueError):
+                return COLLECTIONS[marker or b""](value)
+        return value
+
+    def _raise_closed(self, path: str) -> NoReturn:
+        raise RuntimeError(
+            f"{path} belongs to a command that has ended or runs in another thread; do not keep self or its collections"
+        )
+
+    def _raise_unreadable(self, error: DecodeError, path: str, key: bytes | None) -> NoReturn:
+        raise DecodeError(f"cannot read {_label(path, key)}: {error}") from None
+
+    def _raise_unstorable(self, error: Exception | int, path: str, key: bytes | None) -> NoReturn:
+        """``error`` is that of the codec, or the size of a record that is too large."""
+        if isinstance(error, int):
+            remedy = "split it into the items of a Table or Queue"
+            error = ValueError(f"it has {error} bytes, but the limit is {SIZE_MAX}; {remedy}")
+        kind = TypeError if isinstance(error, TypeError) else ValueError
+        raise kind(f"cannot store {_label(path, key)}: {error}") from None
 
     def _write_attribute(self, path: str, name: str, value: Any, placed: dict[int, str]) -> None:
         key, full_path = name.encode(), f"{path}.{name}"
@@ -227,7 +188,7 @@ class Transaction(WriteSet):
                 )
             self.drop(full_path)
         if marker is None:
-            if (data := self._encode(value, old, full_path)) != old:
+            if (data := self._encode(value, old, full_path, None)) != old:
                 self.add((path, key, splice(old, data)))
             return
         if marker != old:
@@ -246,19 +207,11 @@ class Transaction(WriteSet):
         else:
             self._write_replacement(full_path, items)
 
-    def _write_changes(self, items: Items) -> None:
-        path = items.path
-        for key in items.deleted:
-            self.put(path, key, None)
-        for key, (value, old) in items.touched.items():
-            if (data := self._encode(value, old or None, path, key)) != old:
-                self.put(path, key, data)
-
     def _write_replacement(self, path: str, items: Items) -> None:
         """Write the difference between a stored collection and another one, including their order."""
         stored = self.space(path)
         remaining = stored.keys()
-        for key in items.keys():  # noqa: SIM118
+        for key in keys_of(items):
             old = None
             for stored_key in remaining:
                 if stored_key == key:
@@ -274,6 +227,6 @@ class Transaction(WriteSet):
 def initial_state(definition: Definition, instances: dict[str, Replicated]) -> dict[str, Space]:
     """Encode plain objects, by path. Raises TypeError or ValueError if an attribute cannot be stored."""
     transaction = Transaction(definition, {}, Context())
-    transaction.drafts = instances
+    transaction.drafts.update(instances)
     transaction.run(lambda _: None)
     return transaction.spaces

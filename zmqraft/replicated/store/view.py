@@ -8,7 +8,8 @@ from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.collections import Items, Queue, Table, attach, items_of
+from zmqraft.replicated.store.collections import Queue, Table, attach, items_of
+from zmqraft.replicated.store.kernel import Items
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
 from zmqraft.replicated.store.schema import Definition, stored_version

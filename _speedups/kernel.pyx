@@ -1,0 +1,416 @@
+# cython: language_level=3, binding=True, auto_pickle=False
+"""The code that runs for every call and every record. See the pure-Python fallback, replicated/store/_kernel.py.
+
+Import it through `zmqraft.replicated.store.kernel`.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AsString, PyBytes_FromStringAndSize
+from cpython.long cimport PyLong_FromVoidPtr
+from cpython.object cimport PyObject_GenericSetAttr
+from cpython.pythread cimport PyThread_get_thread_ident
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize
+from libc.stdint cimport uint32_t, uint64_t
+from libc.string cimport memcpy
+
+import zlib
+
+from zmqraft._speedups import tree
+from zmqraft.errors import DecodeError
+
+cdef extern from "Python.h":
+    dict PyObject_GenericGetDict(object instance, void *context)
+
+# Keep in sync with _kernel.py and records.py.
+cdef enum:
+    NUMBER_SIZE = 6
+    SIZE_MAX_BYTES = 8 * 1024 * 1024
+    SPLICE_SIZE_MIN = 512
+    # Compiled code never releases the GIL by itself, so a loop runs Python code after this many items.
+    CHUNK = 256
+
+cdef bytes NESTED = b"\xc1object"
+cdef bytes UNWRITTEN = b""
+cdef object crc32 = zlib.crc32
+cdef object tree_get = tree.get, tree_put = tree.put, tree_delete = tree.delete
+cdef object new_object = object.__new__, new_tuple = tuple.__new__
+cdef object missing = object()
+
+
+def read_record(space, bytes key not None):
+    """Return a record of a space, or None."""
+    return read(space, key)
+
+
+def write_record(space, bytes key not None, bytes data, revision):
+    """Return the space with a record replaced, or deleted if ``data`` is None."""
+    return write(space, key, data, revision)
+
+
+cdef inline tuple fields_of(space):
+    if not isinstance(space, tuple) or len(<tuple> space) != 7:
+        raise TypeError("expected a Space")
+    return <tuple> space
+
+
+cdef bytes read(space, bytes key):
+    cdef tuple fields = fields_of(space)
+    cdef bytes record = tree_get(fields[0], key)
+    if record is None or fields[1] is None:
+        return record
+    return PyBytes_FromStringAndSize(record, max(len(record) - NUMBER_SIZE, 0))
+
+
+cdef write(space, bytes key, bytes data, revision):
+    cdef tuple fields = fields_of(space)
+    cdef bytes old
+    cdef Py_ssize_t count = 0, growth = 0
+    cdef uint32_t checksum = fields[5]
+    records, order, next_number = fields[0], fields[1], fields[2]
+    seed = crc32(key)
+    if data is None:
+        records, old = tree_delete(records, key)
+        if order is not None and old is not None:
+            order = tree_delete(order, old[-NUMBER_SIZE:])[0]
+    else:
+        if order is not None:
+            old = tree_get(records, key)
+            if old is not None:
+                data = with_number(data, old)
+            else:
+                number = next_number.to_bytes(<int> NUMBER_SIZE)
+                order = tree_put(order, number, key)[0]
+                data = with_number(data, number)
+                next_number += 1
+        records, old = tree_put(records, key, data)
+        count, growth = 1, len(key) + len(data)
+        checksum += <uint32_t> crc32(data, seed)
+    if old is not None:
+        count, growth = count - 1, growth - len(key) - len(old)
+        checksum -= <uint32_t> crc32(old, seed)
+    length, size = fields[3] + count if count else fields[3], fields[4] + growth if growth else fields[4]
+    return new_tuple(type(space), (records, order, next_number, length, size, checksum, revision))
+
+
+cdef bytes with_number(bytes data, bytes numbered):
+    """Return ``data + numbered[-NUMBER_SIZE:]``."""
+    cdef Py_ssize_t size = min(len(numbered), NUMBER_SIZE)
+    cdef bytes record = PyBytes_FromStringAndSize(NULL, len(data) + size)
+    cdef char *target = PyBytes_AsString(record)
+    memcpy(target, <char *> data, len(data))
+    memcpy(target + len(data), <char *> numbered + len(numbered) - size, size)
+    return record
+
+
+cdef inline bint is_marker(bytes data) except -1:
+    return (<unsigned char *> data)[0] == 0xC1
+
+
+@cython.final
+cdef class Items:
+    """The items of a collection by encoded key: a stored space, and the changes to it."""
+
+    cdef public object owner, path
+    cdef readonly dict touched
+    cdef object stored
+    cdef dict records
+    cdef list added, deleted
+    cdef bint is_private
+
+    def __cinit__(self):
+        self.touched, self.records = {}, {}
+
+    def __init__(self, space, owner=None, path='', is_private=True):
+        self.stored = space
+        self.owner = owner
+        self.path = path
+        self.is_private = is_private
+
+    @property
+    def space(self):
+        """The `Space` with the current keys. It is replaced when, and only when, a key is added or deleted."""
+        if self.added is not None:
+            space = self.stored
+            for key in self.added:
+                space = space.write(key, UNWRITTEN)  # Python code, which lets other threads run
+            self.stored, self.added = space, None
+        return self.stored
+
+    def __len__(self):
+        return self.stored.length + (0 if self.added is None else len(self.added))
+
+    def __contains__(self, bytes key not None):
+        return key in self.touched or read(self.stored, key) is not None
+
+    def get(self, bytes key not None, default=None, bytes data=None):
+        """Return a value, or ``default``. ``data`` is the record, if the caller has it."""
+        value = self.touched.get(key, missing)
+        if value is not missing:
+            return value
+        owner = self.owner
+        if owner is None:
+            return default
+        if not data:
+            data = read(self.stored, key)
+            if data is None:
+                return default
+        if isinstance(owner, TransactionBase):
+            value = (<TransactionBase> owner).decode(self.path, key, data)
+        else:
+            value = owner.decode_item(self.path, key, data)
+        if self.is_private:
+            self.touched[key], self.records[key] = value, data
+        return value
+
+    def set(self, bytes key not None, value):
+        """Assign a value."""
+        cdef bytes data = self.record_to_change(key)
+        if data is None:
+            data = UNWRITTEN
+            if self.owner is None:
+                self.stored = write(self.space, key, UNWRITTEN, 0)
+            elif self.added is None:
+                self.added = [key]
+            else:
+                self.added.append(key)
+        self.touched[key], self.records[key] = value, data
+
+    def delete(self, bytes key not None):
+        """Delete an item without decoding it, and return whether it existed."""
+        cdef bytes data = self.record_to_change(key)
+        if data is None:
+            return False
+        if data:
+            if self.deleted is None:
+                self.deleted = []
+            self.deleted.append(key)
+        self.touched.pop(key, None)
+        self.records.pop(key, None)
+        self.stored = write(self.space, key, None, 0)
+        return True
+
+    cdef bytes record_to_change(self, bytes key):
+        owner = self.owner
+        if isinstance(owner, TransactionBase):
+            (<TransactionBase> owner).check(self.path)
+        elif owner is not None:
+            owner.writable(self.path, "")
+        data = self.records.get(key)
+        return read(self.stored, key) if data is None else data
+
+
+cdef class TransactionBase:
+    """The part of `Transaction` that most commands need. The subclass handles errors and uncommon cases."""
+
+    cdef readonly dict spaces, drafts, _loaded
+    cdef readonly list writes
+    cdef readonly object revision, definition, context, scope
+    cdef public bint is_open
+    cdef public Py_ssize_t _timer_count
+    cdef bint is_upgrade
+    cdef unsigned long thread_id
+
+    def __init__(self, definition, dict spaces not None, context, revision=0):
+        is_upgrade = context.is_upgrade
+        self.spaces = spaces.copy()
+        self.revision = revision
+        self.writes = []
+        self.definition = definition
+        self.context = context
+        self.scope = definition.codec.scope(is_upgrade=is_upgrade)
+        self.is_upgrade = is_upgrade
+        self.is_open = True
+        self.drafts, self._loaded = {}, {}
+
+    def _enter(self):
+        self.thread_id = PyThread_get_thread_ident()
+
+    def close(self):
+        """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
+        self.is_open = False
+        self.drafts.clear()
+        self._loaded.clear()
+
+    def draft(self, path):
+        """Return the private instance of an object."""
+        draft = self.drafts.get(path)
+        if draft is None:
+            draft = self.drafts[path] = new_object(self.definition.classes[path])
+            PyObject_GenericSetAttr(draft, "_zmqraft_source", self)
+            PyObject_GenericSetAttr(draft, "_zmqraft_path", path)
+        return draft
+
+    def writable(self, path, name):
+        """Return the transaction. Raises RuntimeError unless the caller is its command."""
+        self.check(path)
+        return self
+
+    cdef inline int check(self, path) except -1:
+        if not self.is_open or self.thread_id != <unsigned long> PyThread_get_thread_ident():
+            self._raise_closed(path)
+        return 0
+
+    def load(self, instance, path, name):
+        """Read an attribute into a draft, and return it. Raises AttributeError."""
+        self.check(path)
+        cdef bytes key = (<str> name).encode() if type(name) is str else name.encode()
+        full_path, space = f"{path}.{name}", self.spaces.get(path)
+        cdef bytes data = None if space is None else read(space, key)
+        if data is None or is_marker(data):
+            value = self._load_marked(instance, path, name, data)
+        else:
+            value = self.decode(full_path, None, data)
+            if self.is_upgrade:
+                value = self._convert(value, path, key)
+        self._loaded[path, name] = (full_path, data, value)
+        PyObject_GenericGetDict(instance, NULL)[name] = value
+        return value
+
+    def decode_item(self, path, key, data):
+        """Return a private copy of the value of a record. Raises DecodeError."""
+        return self.decode(path, key, data)
+
+    @cython.final
+    cdef decode(self, path, key, data):
+        self.check(path)
+        try:
+            return self.scope.decode(data)
+        except DecodeError as error:
+            self._raise_unreadable(error, path, key)
+
+    def pack(self, name):
+        """Return the transaction as the log records it. ``name`` is that of its command."""
+        # The copy keeps the size right, whatever other threads do.
+        value = (self.revision, self.context.caller_name, name, tuple(self.writes))
+        cdef bytes data = PyBytes_FromStringAndSize(NULL, pack_value(value, NULL))
+        pack_value(value, PyBytes_AsString(data))
+        return data
+
+    def _encode(self, value, old, path, key):
+        return self.encode(value, old, path, key)
+
+    @cython.final
+    cdef bytes encode(self, value, old, path, key):
+        cdef bytes data
+        try:
+            data = self.scope.encode(value, old)
+        except (TypeError, ValueError) as error:
+            self._raise_unstorable(error, path, key)
+        if len(data) > SIZE_MAX_BYTES:
+            self._raise_unstorable(len(data), path, key)
+        return data
+
+    def _write_drafts(self):
+        cdef dict placed = {}
+        for path, draft in self.drafts.items():
+            for name, value in PyObject_GenericGetDict(draft, NULL).items():
+                if self.is_upgrade or not self.write_loaded(path, name, value, placed):
+                    self._write_attribute(path, name, value, placed)
+
+    @cython.final
+    cdef bint write_loaded(self, path, name, value, dict placed) except -1:
+        """Write a collection that was changed in place, or a small plain value. Return False for anything else."""
+        cdef bytes old, data
+        cdef tuple loaded = self._loaded.get((path, name))
+        if loaded is None:
+            return False
+        full_path, old, original = loaded
+        if is_marker(old):
+            identity = PyLong_FromVoidPtr(<void *> value)
+            if value is not original or old == NESTED or identity in placed:
+                return False
+            items = value._items
+            if type(items) is not Items or (<Items> items).owner is not self or (<Items> items).path != full_path:
+                return False
+            placed[identity] = full_path
+            self.write_changes(<Items> items)
+            return True
+        # A decoded value is never a collection.
+        if type(value) is not type(original) or len(old) >= SPLICE_SIZE_MIN or full_path in self.definition.classes:
+            return False
+        data = self.encode(value, old, full_path, None)
+        if data != old:
+            self.write(path, name.encode(), data)
+        return True
+
+    def _write_changes(self, Items items not None):
+        self.write_changes(items)
+
+    @cython.final
+    cdef int write_changes(self, Items items) except -1:
+        cdef bytes old, data
+        cdef Py_ssize_t count = 0
+        path = items.path
+        for key in items.deleted or ():
+            self.put(path, key, None)
+        for key, value in items.touched.items():
+            old = items.records[key]
+            data = self.encode(value, old or None, path, key)
+            if data != old:
+                self.write(path, key, data)
+            count += 1
+            if count % CHUNK == 0:
+                self.space(path)  # only because it is Python code
+        return 0
+
+    @cython.final
+    cdef int write(self, name, bytes key, bytes data) except -1:
+        """Like ``put``."""
+        space = self.spaces.get(name)
+        if space is None:
+            self.put(name, key, data)
+        else:
+            self.writes.append((name, key, data))
+            self.spaces[name] = write(space, key, data, self.revision)
+        return 0
+
+
+cdef Py_ssize_t pack_value(value, char *target) except -1:
+    """Write immutable MessagePack values as ``msgpack.packb`` does, unless ``target`` is NULL. Return their size."""
+    cdef Py_ssize_t size = 0, head
+    cdef const char *data
+    cdef uint64_t number
+    if type(value) is bytes:
+        data, size = <bytes> value, len(<bytes> value)
+        head = pack_head(target, 0xC4 + width_of(size), size, 1 << width_of(size))
+    elif isinstance(value, str):
+        data = PyUnicode_AsUTF8AndSize(value, &size)
+        if size < 32:
+            head = pack_head(target, 0xA0 + size, 0, 0)
+        else:
+            head = pack_head(target, 0xD9 + width_of(size), size, 1 << width_of(size))
+    elif type(value) is tuple:
+        size = len(<tuple> value)
+        if size < 16:
+            head = pack_head(target, 0x90 + size, 0, 0)
+        else:
+            head = pack_head(target, 0xDC + (size > 0xFFFF), size, 4 if size > 0xFFFF else 2)
+        for item in <tuple> value:
+            head += pack_value(item, target + head if target else NULL)
+        return head
+    elif value is None or value is True or value is False:
+        return pack_head(target, 0xC0 if value is None else 0xC2 + (value is True), 0, 0)
+    elif type(value) is int:
+        number = value
+        if number < 128:
+            return pack_head(target, number, 0, 0)
+        return pack_head(target, 0xCC + width_of(number), number, 1 << width_of(number))
+    else:
+        raise TypeError(f"can not serialize {type(value).__name__!r} object")
+    if target:
+        memcpy(target + head, data, size)
+    return head + size
+
+
+cdef inline int width_of(uint64_t number) noexcept:
+    """Return 0, 1, 2 or 3 for a number that needs 1, 2, 4 or 8 bytes."""
+    return (number >> 8 != 0) + (number >> 16 != 0) + (number >> 32 != 0)
+
+
+cdef inline int pack_head(char *target, int tag, uint64_t number, int size) noexcept:
+    cdef int i
+    if target:
+        target[0] = tag
+        for i in range(size):
+            target[size - i] = number >> 8 * i & 0xFF
+    return 1 + size

@@ -1,0 +1,41 @@
+"""Both builds of the kernel agree. The tests of transactions cover the rest of it, in the build that is in use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from support.builds import BUILDS, build_module
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
+from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.transaction import Context
+
+KERNELS = [build_module("kernel", build) for build in BUILDS]
+#: The sizes at which MessagePack changes its format.
+EDGES = [size + step for size in (1, 16, 32, 128, 256, 65536) for step in (-1, 0)]
+_keys = st.sampled_from([b"", b"a", b"b", b"c" * 300])
+
+
+@given(st.sampled_from([EMPTY, EMPTY_ORDERED]), st.lists(st.tuples(_keys, st.none() | st.binary(max_size=8))))
+def test_builds_write_the_same_spaces(empty: Any, writes: list[tuple[bytes, bytes | None]]) -> None:
+    spaces = [empty] * len(KERNELS)
+    for revision, (key, data) in enumerate(writes):
+        spaces = [each.write_record(space, key, data, revision) for each, space in zip(KERNELS, spaces, strict=True)]
+        assert (type(spaces[-1]), spaces[-1]) == (type(empty), spaces[0])
+        assert {each.read_record(spaces[0], key) for each in KERNELS} == {data}
+
+
+@pytest.mark.parametrize("build", BUILDS)
+@pytest.mark.parametrize("size", EDGES)
+def test_packs_transaction_as_msgpack_does(build: str, size: int) -> None:
+    definition, context = Definition("App", {}, Codec([])), Context(caller_name="é" * size)
+    transaction = build_module("kernel", build).TransactionBase(definition, {}, context, size**2)
+    transaction.writes.extend([("s", None, flag) for flag in (None, False, True)][: size % 4] + [()] * size)
+    transaction.writes.append(("s" * size, bytes(size), (b"", size, b"x", 2**32 - 1)))
+    expected = msgpack.packb((size**2, context.caller_name, "App.run", transaction.writes))
+    assert transaction.pack("App.run") == expected

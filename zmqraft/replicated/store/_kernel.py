@@ -1,0 +1,242 @@
+"""The code that runs for every call and every record: the pure-Python fallback of ``_speedups/kernel.pyx``."""
+
+from __future__ import annotations
+
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self, TypeVar
+from zlib import crc32
+
+import msgpack
+
+from zmqraft.errors import DecodeError
+from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.objects import Replicated, attributes_of, bind
+
+#: A `Space`. Its module depends on this one.
+_Space = TypeVar("_Space", bound=tuple[Any, ...])
+
+#: In an ordered space, each record ends with its sequence number, in this many bytes.
+NUMBER_SIZE: Final = 6
+#: The size limit of a record, of the arguments of a call, and of a transaction's writes and result, in bytes.
+SIZE_MAX: Final = 8 * 1024 * 1024
+#: From this many bytes, a change of a plain attribute is logged as a `Splice`.
+SPLICE_SIZE_MIN: Final = 512
+#: The first byte of the record of an attribute that has a space of its own. No encoded value starts with it.
+_MARKER: Final = b"\xc1"
+#: Stands for the record of a new item until the transaction ends and encodes it.
+_UNWRITTEN: Final = b""
+_MASK: Final = 2**32 - 1
+
+
+def read_record(space: tuple[Any, ...], key: bytes) -> bytes | None:
+    """Return a record of a space, or None."""
+    record = tree.get(space[0], key)
+    return record if record is None or space[1] is None else record[:-NUMBER_SIZE]
+
+
+def write_record(space: _Space, key: bytes, data: bytes | None, revision: int) -> _Space:
+    """Return the space with a record replaced, or deleted if ``data`` is None."""
+    records, order, next_number, length, size, checksum, _ = space
+    seed = crc32(key)
+    if data is None:
+        records, old = tree.delete(records, key)
+        if order is not None and old is not None:
+            order, _old_key = tree.delete(order, old[-NUMBER_SIZE:])
+    else:
+        if order is not None:
+            if (old := tree.get(records, key)) is not None:
+                data += old[-NUMBER_SIZE:]
+            else:
+                order, _old_key = tree.put(order, number := next_number.to_bytes(NUMBER_SIZE), key)
+                data += number
+                next_number += 1
+        records, old = tree.put(records, key, data)
+        length, size, checksum = length + 1, size + len(key) + len(data), checksum + crc32(data, seed)
+    if old is not None:
+        length, size, checksum = length - 1, size - len(key) - len(old), checksum - crc32(old, seed)
+    # The constructor of a NamedTuple would take as long as the rest of this function.
+    return tuple.__new__(type(space), (records, order, next_number, length, size, checksum & _MASK, revision))
+
+
+class Owner(Protocol):
+    """The transaction or view that a stored collection belongs to."""
+
+    def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
+        """Return the value of a record."""
+
+    def writable(self, path: str, name: str) -> object:
+        """Raise RuntimeError unless the collection may be changed now."""
+
+
+class Items:
+    """The items of a collection by encoded key: a stored space, and the changes to it."""
+
+    __slots__ = ("_added", "_deleted", "_is_private", "_records", "_space", "owner", "path", "touched")
+
+    def __init__(self, space: Any, owner: Owner | None = None, path: str = "", is_private: bool = True) -> None:
+        self._space = space
+        self.owner = owner
+        self.path = path
+        #: The values that were read or assigned. New keys are in insertion order.
+        self.touched: dict[bytes, Any] = {}
+        # Their stored records. With a pair per item, a large scan would keep the garbage collector busy.
+        self._records: dict[bytes, bytes] = {}
+        # Whether values are private copies, which the caller may mutate and which must therefore be kept.
+        self._is_private = is_private
+        # The new keys that `space` has yet to insert. Most commands never need that, so it is deferred.
+        self._added: list[bytes] = []
+        # The stored keys that were deleted.
+        self._deleted: list[bytes] = []
+
+    @property
+    def space(self) -> Any:
+        """The `Space` with the current keys. It is replaced when, and only when, a key is added or deleted."""
+        if self._added:
+            space = self._space
+            for key in self._added:
+                space = space.write(key, _UNWRITTEN)
+            self._space, self._added = space, []
+        return self._space
+
+    def __len__(self) -> int:
+        return int(self._space.length) + len(self._added)
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self.touched or read_record(self._space, key) is not None
+
+    def get(self, key: bytes, default: Any = None, data: bytes | None = None) -> Any:
+        """Return a value, or ``default``. ``data`` is the record, if the caller has it."""
+        if key in self.touched:
+            return self.touched[key]
+        if self.owner is None or (data := data or read_record(self._space, key)) is None:
+            return default
+        value = self.owner.decode_item(self.path, key, data)
+        if self._is_private:
+            self.touched[key], self._records[key] = value, data
+        return value
+
+    def set(self, key: bytes, value: Any) -> None:
+        """Assign a value."""
+        if (data := self._record_to_change(key)) is None:
+            if self.owner is None:  # Several threads may read such a collection, so reads must not change it.
+                self._space = write_record(self.space, key, _UNWRITTEN, 0)
+            else:
+                self._added.append(key)
+        self.touched[key], self._records[key] = value, data or _UNWRITTEN
+
+    def delete(self, key: bytes) -> bool:
+        """Delete an item without decoding it, and return whether it existed."""
+        if (data := self._record_to_change(key)) is None:
+            return False
+        if data:
+            self._deleted.append(key)
+        self.touched.pop(key, None)
+        self._records.pop(key, None)
+        self._space = write_record(self.space, key, None, 0)
+        return True
+
+    def _record_to_change(self, key: bytes) -> bytes | None:
+        if self.owner is not None:
+            self.owner.writable(self.path, "")
+        return self._records[key] if key in self._records else read_record(self._space, key)
+
+
+class TransactionBase:
+    """The part of `Transaction` that most commands need. The subclass handles errors and uncommon cases."""
+
+    if TYPE_CHECKING:
+
+        def put(self, name: str, key: bytes, data: bytes | None) -> None: ...
+        def _load_marked(self, instance: Replicated, path: str, name: str, marker: bytes | None) -> Any: ...
+        def _convert(self, value: Any, path: str, key: bytes) -> Any: ...
+        def _write_attribute(self, path: str, name: str, value: Any, placed: dict[int, str]) -> None: ...
+        def _raise_closed(self, path: str) -> NoReturn: ...
+        def _raise_unreadable(self, error: DecodeError, path: str, key: bytes | None) -> NoReturn: ...
+        def _raise_unstorable(self, error: Exception | int, path: str, key: bytes | None) -> NoReturn: ...
+
+    def __init__(self, definition: Any, spaces: dict[str, Any], context: Any, revision: int = 0) -> None:
+        self.spaces = spaces.copy()
+        self.revision = revision
+        self.writes: list[Any] = []
+        self.definition = definition
+        self.context = context
+        self.scope = definition.codec.scope(is_upgrade=context.is_upgrade)
+        #: False once the command has ended or was aborted.
+        self.is_open = True
+        self.drafts: dict[str, Replicated] = {}
+        # The attributes that were read, by path and name: the full path, the record, and the value.
+        self._loaded: dict[tuple[str, str], tuple[str, bytes, Any]] = {}
+        self._thread_id = self._timer_count = 0
+
+    def _enter(self) -> None:
+        self._thread_id = get_ident()
+
+    def close(self) -> None:
+        """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
+        self.is_open = False
+        # Drafts and collections refer back to it. Such cycles would make the garbage collector run all the time.
+        self.drafts.clear()
+        self._loaded.clear()
+
+    def draft(self, path: str) -> Replicated:
+        """Return the private instance of an object."""
+        if (draft := self.drafts.get(path)) is None:
+            draft = self.drafts[path] = bind(object.__new__(self.definition.classes[path]), self, path)  # type: ignore[arg-type]
+        return draft
+
+    def writable(self, path: str, name: str) -> Self:
+        """Return the transaction. Raises RuntimeError unless the caller is its command."""
+        if not self.is_open or self._thread_id != get_ident():
+            self._raise_closed(path)
+        return self
+
+    def load(self, instance: Replicated, path: str, name: str) -> Any:
+        """Read an attribute into a draft, and return it. Raises AttributeError."""
+        self.writable(path, name)
+        key, full_path, space = name.encode(), f"{path}.{name}", self.spaces.get(path)
+        data = None if space is None else read_record(space, key)
+        if data is None or data.startswith(_MARKER):
+            value = self._load_marked(instance, path, name, data)
+        else:
+            value = self.decode_item(full_path, None, data)
+            if self.context.is_upgrade:
+                value = self._convert(value, path, key)
+        self._loaded[path, name] = (full_path, data or b"", value)
+        attributes_of(instance)[name] = value
+        return value
+
+    def decode_item(self, path: str, key: bytes | None, data: bytes) -> Any:
+        """Return a private copy of the value of a record. Raises DecodeError."""
+        self.writable(path, "")
+        try:
+            return self.scope.decode(data)
+        except DecodeError as error:
+            self._raise_unreadable(error, path, key)
+
+    def pack(self, name: str) -> bytes:
+        """Return the transaction as the log records it. ``name`` is that of its command."""
+        return bytes(msgpack.packb((self.revision, self.context.caller_name, name, self.writes)))
+
+    def _encode(self, value: Any, old: bytes | None, path: str, key: bytes | None) -> bytes:
+        try:
+            data: bytes = self.scope.encode(value, old)
+        except (TypeError, ValueError) as error:
+            self._raise_unstorable(error, path, key)
+        if len(data) > SIZE_MAX:
+            self._raise_unstorable(len(data), path, key)
+        return data
+
+    def _write_drafts(self) -> None:
+        # The compiled version handles the common cases of `_write_attribute` itself.
+        placed: dict[int, str] = {}
+        for path, draft in self.drafts.items():
+            for name, value in attributes_of(draft).items():
+                self._write_attribute(path, name, value, placed)
+
+    def _write_changes(self, items: Items) -> None:
+        for key in items._deleted:
+            self.put(items.path, key, None)
+        for key, value in items.touched.items():
+            old = items._records[key]
+            if (data := self._encode(value, old or None, items.path, key)) != old:
+                self.put(items.path, key, data)

@@ -1,0 +1,15 @@
+"""The code that runs for every call and every record: selects the compiled module or its pure-Python fallback."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from zmqraft._accel import EXTENSIONS
+from zmqraft.replicated.store._kernel import NUMBER_SIZE, SIZE_MAX, SPLICE_SIZE_MIN
+
+if TYPE_CHECKING or not EXTENSIONS:
+    from zmqraft.replicated.store._kernel import Items, TransactionBase, read_record, write_record
+else:
+    from zmqraft._speedups.kernel import Items, TransactionBase, read_record, write_record
+
+__all__ = ["NUMBER_SIZE", "SIZE_MAX", "SPLICE_SIZE_MIN", "Items", "TransactionBase", "read_record", "write_record"]
