@@ -116,7 +116,7 @@ class LoopDriver(Driver):
         self._closed = False
         # Commands deferred to the next iteration.
         self._commands: list[Command] = []
-        self._wake()
+        self.wake()
 
     def now(self) -> float:
         return self.loop.time()
@@ -125,13 +125,13 @@ class LoopDriver(Driver):
         if self._closed:
             raise ClosedError("the client is closed")
         command(self.loop.time())
-        self._wake()
+        self.wake()
 
     def call_soon(self, command: Command) -> None:
         if self._closed:
             raise ClosedError("the client is closed")
         self._commands.append(command)
-        self._wake()
+        self.wake()
 
     def flush_early(self) -> None:
         # Otherwise a full batch would wait until every coroutine that has just received a result has run.
@@ -179,7 +179,7 @@ class LoopDriver(Driver):
         for command in commands:
             command(self.loop.time())
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
         """Schedule an iteration. Repeated calls are coalesced."""
         if not self._is_scheduled and not self._closed:
             self._is_scheduled = True
@@ -188,7 +188,7 @@ class LoopDriver(Driver):
     def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(zmq_socket.getsockopt(zmq.FD))
         self._descriptors[zmq_socket] = descriptor
-        self.loop.add_reader(descriptor, self._wake)
+        self.loop.add_reader(descriptor, self.wake)
         self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
@@ -199,7 +199,7 @@ class LoopDriver(Driver):
 
     def _on_connection_event(self) -> None:
         super()._on_connection_event()
-        self._wake()
+        self.wake()
 
     # --- one iteration ----------------------------------------------------------------------------------------------
 
@@ -221,7 +221,7 @@ class LoopDriver(Driver):
             if not count and not self.has_work():
                 break
         else:
-            self._wake()
+            self.wake()
         self._set_timer()
 
     def _set_timer(self) -> None:
@@ -230,7 +230,7 @@ class LoopDriver(Driver):
         if deadline is None or deadline == math.inf:
             return
         if deadline <= self.loop.time():
-            self._wake()
+            self.wake()
         elif self._timer is None or deadline < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
@@ -238,4 +238,4 @@ class LoopDriver(Driver):
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._wake()
+        self.wake()

@@ -8,7 +8,6 @@ import logging
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from functools import partial
 from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
@@ -17,6 +16,7 @@ from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import ClientOptions
+from zmqraft.errors import ClosedError
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.requests import Call, CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
@@ -33,17 +33,18 @@ class _AsyncCaller(Locking):
 
     def _send(self, call: Call) -> Awaitable[Any]:
         # Not a coroutine function, to avoid the cost of another coroutine per call.
-        channel = self._channel
-        loop = cast(LoopDriver, channel.driver).loop
-        if asyncio._get_running_loop() is not loop:
-
-            async def send_in_own_loop() -> Any:
-                return await self._send(call)
-
-            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(send_in_own_loop(), loop))
-        call.sink = future = loop.create_future()
-        channel.driver.call(partial(channel.session.submit, call))
+        driver: LoopDriver = self._channel.driver  # type: ignore[assignment]
+        if asyncio._get_running_loop() is not driver.loop:
+            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._send_in_own_loop(call), driver.loop))
+        if (session := self._channel.session).closed:
+            raise ClosedError("the client is closed")
+        call.sink = future = asyncio.Future(loop=driver.loop)
+        session.submit(call)
+        driver.wake()
         return future
+
+    async def _send_in_own_loop(self, call: Call) -> Any:
+        return await self._send(call)
 
     def _submit(self, call: Call) -> None:
         if asyncio._get_running_loop() is (loop := cast(LoopDriver, self._channel.driver).loop):

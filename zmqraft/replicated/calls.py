@@ -24,7 +24,7 @@ from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, shown
 from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_result
 from zmqraft.replicated.node.node import SessionDriver
-from zmqraft.replicated.node.requests import Call, CallSession, Kind
+from zmqraft.replicated.node.requests import COMMAND, Call, CallSession, Kind
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running
@@ -83,6 +83,12 @@ def encode_arguments(codec: Codec, name: str, arguments: dict[str, Any], size_ma
     return data
 
 
+def check_not_in_command() -> None:
+    """Raise RuntimeError in a command or a remote query."""
+    if running.source is not None:
+        raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
+
+
 class Channel:
     """A session and its driver, which all results of `CallerBase.options` share."""
 
@@ -102,8 +108,7 @@ class Channel:
 
     def check(self) -> None:
         """Raise an exception if the caller must not make a call now."""
-        if running.source is not None:
-            raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
+        check_not_in_command()
 
 
 class CallerBase(ABC):
@@ -164,7 +169,7 @@ class CallerBase(ABC):
 
     async def _call(self, kind: Kind, name: str, codec: Codec, arguments: dict[str, Any]) -> Any:
         """Run a command or query."""
-        key, size_max = (self._key, SIZE_MAX) if kind is Kind.COMMAND else (None, QUERY_SIZE_MAX)
+        key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
         data = encode_arguments(codec, name, arguments, size_max)
         if self._tracer is None:
             return decode_result(codec, await self._request(kind, name, data, key))

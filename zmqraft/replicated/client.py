@@ -15,10 +15,19 @@ from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError
-from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, Tracer, client_arguments, client_options, value_types
+from zmqraft.replicated.calls import (
+    TIMEOUT,
+    CallerBase,
+    Channel,
+    Tracer,
+    check_not_in_command,
+    client_arguments,
+    client_options,
+    value_types,
+)
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.node import SessionDriver
-from zmqraft.replicated.node.requests import CallSession, Kind
+from zmqraft.replicated.node.requests import COMMAND, QUERY, CallSession, Kind
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated
@@ -44,7 +53,7 @@ class _ClientChannel(Channel):
         self._inherited: list[SessionDriver] = []
 
     def check(self) -> None:
-        super().check()
+        check_not_in_command()
         if self.process_id != (process_id := os.getpid()):
             with self._locks.setdefault(process_id, threading.Lock()):
                 if self._is_closed:
@@ -198,9 +207,8 @@ class ClientBase(CallerBase):
         return self._codecs[owner]
 
     def _invoke(
-        self, kind: Kind, target: ClassCommand[..., Any] | ClassQuery[..., Any], args: Any, kwargs: Any
+        self, kind: Kind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
-        owner, method = target.owner, target.method
         if (known := self._methods.get((owner, method))) is None:
             known = self._methods[owner, method] = (method.name_in(owner), self._codec_of(owner))
         return self._call(kind, f"{self._object or owner.__name__}.{known[0]}", known[1], method.bind(args, kwargs))
@@ -208,12 +216,12 @@ class ClientBase(CallerBase):
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(command, ClassCommand):
             raise TypeError(f"apply() needs a @command of a class, such as Counter.add, not {command!r}")
-        return self._invoke(Kind.COMMAND, command, args, kwargs)
+        return self._invoke(COMMAND, command.owner, command.method, args, kwargs)
 
     def _query(self, query: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(query, ClassQuery):
             raise TypeError(f"query() needs a @query of a class, such as Counter.top, not {query!r}")
-        return self._invoke(Kind.QUERY, query, args, kwargs)
+        return self._invoke(QUERY, query.owner, query.method, args, kwargs)
 
 
 class Client(ClientBase, Locking):

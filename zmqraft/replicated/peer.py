@@ -22,18 +22,27 @@ from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
 from zmqraft.monitor import web_monitor
 from zmqraft.protocol.keys import Keys
-from zmqraft.replicated.calls import TIMEOUT, CallerBase, Channel, client_arguments, client_options, value_types
+from zmqraft.replicated.calls import (
+    TIMEOUT,
+    CallerBase,
+    Channel,
+    check_not_in_command,
+    client_arguments,
+    client_options,
+    value_types,
+)
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route
 from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
-from zmqraft.replicated.node.requests import CallSession, Kind
+from zmqraft.replicated.node.requests import COMMAND, QUERY, CallSession
 from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.locks import LOCKS, Locks
-from zmqraft.replicated.store.objects import BoundCommand, Replicated, path_of, source_of
+from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
@@ -65,6 +74,7 @@ _SWITCH_INTERVAL: Final = 0.001
 #: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
 #: Compaction deletes only whole files, and a restart verifies all that remain.
 _LOG_FILE_SIZE: Final = 32 * 1024 * 1024
+_RUNNING: Final = Phase.RUNNING
 
 
 class RealPlatform:
@@ -164,9 +174,9 @@ class ReplicaChannel(Channel):
             watcher()
 
     def check(self) -> None:
-        super().check()
+        check_not_in_command()
         self.check_process()
-        if (error := self.node.error) is not None:
+        if self.node.phase is not _RUNNING and (error := self.node.error) is not None:
             raise error
         if self.view.pinned() is not None:
             raise RuntimeError("inside `with peer.reading()`, the objects cannot change; leave the block first")
@@ -329,6 +339,8 @@ class PeerBase(CallerBase):
         CallerBase.__init__(self, timeout)
         self._node = node
         self._wait = wait
+        # By method and the id of its object, which the view keeps alive: the full name, and the codec.
+        self._commands: dict[tuple[int, Method], tuple[str, Codec]] = {}
         self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise)
 
     @property
@@ -414,10 +426,9 @@ class PeerBase(CallerBase):
             ValueError: Another argument is invalid.
         """
         path = self._path_of(target)
-        definition = self._node.catalog.definitions[path.partition(".")[0]]
         if not isinstance(getattr(target, attribute, None), Table):
             raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
-        selection = Selection(f"{path}.{attribute}", definition.codec, *key_bounds(prefix, start, stop), True)
+        selection = Selection(f"{path}.{attribute}", self._codec_of(target), *key_bounds(prefix, start, stop), True)
         return open_watch(self, selection, revision, timeout)
 
     def _path_of(self, target: object) -> str:
@@ -425,22 +436,27 @@ class PeerBase(CallerBase):
             raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
         return path_of(target)
 
+    def _codec_of(self, target: Replicated) -> Codec:
+        return self._node.catalog.definitions[self._path_of(target).partition(".")[0]].codec
+
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(command, BoundCommand):
             raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
-        Channel.check(self._channel)
-        definition = self._node.catalog.definitions[self._path_of(command.target).partition(".")[0]]
-        return self._call(Kind.COMMAND, command.name, definition.codec, command.method.bind(args, kwargs))
+        check_not_in_command()
+        if (known := self._commands.get(key := (id(command.target), command.method))) is None:
+            codec = self._codec_of(command.target)
+            known = self._commands[key] = (command.name, codec)
+        return self._call(COMMAND, known[0], known[1], command.method.bind(args, kwargs))
 
     async def _drop(self, name: str) -> None:
         if not isinstance(name, str):
             raise TypeError(f"drop() needs the name of an object, such as 'Counter', not a {type(name).__name__}")
-        result = await self._request(Kind.COMMAND, DROP, name.encode())
+        result = await self._request(COMMAND, DROP, name.encode())
         if not result.startswith(RETURNED):
             raise decode_refusal(result)
 
     async def _refresh(self) -> None:
-        await self._request(Kind.QUERY, "", b"")
+        await self._request(QUERY, "", b"")
 
     async def _changes(self, target: Replicated) -> AsyncGenerator[int]:
         path, channel, signal, seen = self._path_of(target), self._channel, self._new_signal(), -1

@@ -68,6 +68,10 @@ class Kind(enum.IntEnum):
     OPERATION = enum.auto()
 
 
+#: For code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
+COMMAND, QUERY = Kind.COMMAND, Kind.QUERY
+
+
 class Call:
     """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
 
@@ -247,7 +251,7 @@ class CallSession(ClientSession):
         #: Called by `close` with the error. Tasks are not resumed after that.
         self.on_close: dict[Callable[[Exception], None], None] = {}
         # Completed calls and their results, which wait for the local replica to reach a position.
-        self._unapplied: deque[tuple[Position, list[tuple[Call, Any]]]] = deque()
+        self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
         self._member_id = member_id
         self._follows_bootstrap = follows_bootstrap
@@ -272,8 +276,10 @@ class CallSession(ClientSession):
         if self.closed:
             _fail(call, self.close_error)
             return
-        queue = self._queues[call.kind]
-        (queue.appendleft if call.is_urgent else queue.append)(call)
+        if call.is_urgent:
+            self._queues[call.kind].appendleft(call)
+        else:
+            self._queues[call.kind].append(call)
         self._has_work = True
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
@@ -309,9 +315,9 @@ class CallSession(ClientSession):
         if self._unapplied and self.applied is not None:
             applied, waiting = self.applied(), self._unapplied
             self._unapplied = deque(each for each in waiting if not applied.covers(each[0]))
-            for position, outcomes in waiting:
+            for position, calls, results in waiting:
                 if applied.covers(position):
-                    _resolve(outcomes)
+                    _resolve(zip(calls, results, strict=True))
 
     def tick(self, now: float) -> None:
         if now >= self._sweep_at:
@@ -437,7 +443,7 @@ class CallSession(ClientSession):
             self._retire(rpc)
         elif rpc.calls[0].kind is Kind.OPERATION:
             self._retire(rpc)
-            self._complete(position, [(rpc.calls[0], response)])
+            self._complete(position, rpc.calls, [response])
         else:
             self._on_results(rpc, value, position, now)
 
@@ -447,27 +453,37 @@ class CallSession(ClientSession):
         if rpc.lane is not None:
             rpc.lane.used_at = now
         self._retire(rpc)
-        outcomes, skipped = [], []
-        for call, result in zip(rpc.calls, results, strict=True):
+        calls = rpc.calls
+        # The results of calls that were not run sort last.
+        if max(results) >= POSTPONED:
+            calls, results = self._resubmit(calls, results, now)
+        self._complete(position, calls, results)
+
+    def _resubmit(self, calls: list[Call], results: Sequence[bytes], now: float) -> tuple[list[Call], list[bytes]]:
+        """Queue the calls that were not run again. Return the others, and their results."""
+        finished, outcomes, skipped = [], [], []
+        for call, result in zip(calls, results, strict=True):
             if result == SKIPPED:
                 skipped.append(call)
             elif result.startswith(POSTPONED):
                 call.reason = result[1:].decode(errors="replace")
                 self._postponed.append((now + _RETRY_DELAY, call))
             else:
-                outcomes.append((call, result))
-        _requeue(self._queues[rpc.calls[0].kind], skipped)
-        self._complete(position, outcomes)
+                finished.append(call)
+                outcomes.append(result)
+        _requeue(self._queues[calls[0].kind], skipped)
+        return finished, outcomes
 
-    def _complete(self, position: Position, outcomes: list[tuple[Call, Any]]) -> None:
+    def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
+        outcomes = zip(calls, results, strict=True)
         if self.applied is None:
             _resolve(outcomes)
         else:
             # Register before checking, because the replica's thread only reports to a session that is waiting.
-            self._unapplied.append((position, outcomes))
+            self._unapplied.append((position, calls, results))
             self.on_applied()
             if self._unapplied:
-                _resolve([outcome for outcome in outcomes if not outcome[0].awaits_replica])
+                _resolve(outcome for outcome in outcomes if not outcome[0].awaits_replica)
 
     def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
         """Fail the calls of a message whose latest attempt was not run."""
@@ -502,8 +518,8 @@ class CallSession(ClientSession):
         yield from ((call, None) for _, call in self._postponed)
         for rpc in self._rpcs:
             yield from ((call, "the leader did not respond in time" if rpc.attempts else None) for call in rpc.calls)
-        for _, outcomes in self._unapplied:
-            yield from ((call, "the local replica did not catch up in time") for call, _ in outcomes)
+        for _, calls, _ in self._unapplied:
+            yield from ((call, "the local replica did not catch up in time") for call in calls)
 
     def _sweep(self, now: float) -> None:
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
@@ -520,7 +536,7 @@ class CallSession(ClientSession):
         for kind, queue in self._queues.items():
             self._queues[kind] = deque(filter(is_live, queue))
         self._postponed = deque(each for each in self._postponed if is_live(each[1]))
-        self._unapplied = deque(each for each in self._unapplied if any(is_live(call) for call, _ in each[1]))
+        self._unapplied = deque(each for each in self._unapplied if any(map(is_live, each[1])))
         for rpc in [*self._rpcs]:
             if not any(map(is_live, self._queues[Kind.COMMAND] if rpc is self._opening else rpc.calls)):
                 self.cancel(rpc)
@@ -541,10 +557,13 @@ def _identity(value: _T) -> _T:
 def _take_batch(queue: deque[Call]) -> list[Call]:
     calls: list[Call] = []
     size = 0
-    while queue and len(calls) < CALLS_MAX and (not calls or size + len(queue[0].arguments) <= BATCH_SIZE):
+    for _ in range(min(len(queue), CALLS_MAX)):
         if not (call := queue.popleft()).sink.done():
-            calls.append(call)
             size += len(call.arguments)
+            if size > BATCH_SIZE and calls:
+                queue.appendleft(call)
+                break
+            calls.append(call)
     return calls
 
 
@@ -560,7 +579,7 @@ def _invocations(calls: list[Call]) -> list[tuple[str, bytes | None, bytes]]:
     return [(call.name, call.key, call.arguments) for call in calls]
 
 
-def _resolve(outcomes: list[tuple[Call, Any]]) -> None:
+def _resolve(outcomes: Iterable[tuple[Call, Any]]) -> None:
     for call, result in outcomes:
         if not call.sink.done():
             call.sink.set_result(result)
