@@ -39,7 +39,7 @@ from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.view import View
+from zmqraft.replicated.store.view import FixedView
 from zmqraft.server.engine.exclusive import ExclusiveHandle
 
 #: Seconds for which a request for entries or changes waits for new ones. Clients retransmit after 0.5 s.
@@ -316,7 +316,7 @@ class Leader:
 
     def _run_queries(self, queries: Queries, state: State) -> Steps[Response]:
         services, results, size = self._services, list[bytes](), 0
-        view = View(services.catalog, lambda: state.store, services.wall_seconds)
+        view = FixedView(services.catalog, state.store, services.wall_seconds)
         deadline = services.now() + _SLICE_SECONDS
         for name, _, arguments in queries.calls:
             if not name:

@@ -147,3 +147,16 @@ class View:
 
     def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
         return decode_at(self._definition(path).codec.decode_frozen, data, path, key)
+
+
+class FixedView(View):
+    """A view of one store, for a batch of queries. It loads each attribute only once."""
+
+    def __init__(self, catalog: Catalog, store: Store, wall_seconds: Callable[[], float]) -> None:
+        super().__init__(catalog, lambda: store, wall_seconds)
+        self._loaded: dict[tuple[str, str], Any] = {}
+
+    def load(self, instance: Replicated, path: str, name: str) -> Any:
+        if (value := self._loaded.get((path, name))) is None:
+            value = self._loaded[path, name] = super().load(instance, path, name)
+        return value
