@@ -19,9 +19,10 @@ from zmqraft.errors import CorruptionError, DiskFullError, RemoteProtocolError, 
 from zmqraft.protocol.keys import KeyRole
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.node import messages
+from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Position, Response, Status
-from zmqraft.replicated.node.requests import Call, CallSession, Kind
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 

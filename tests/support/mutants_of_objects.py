@@ -99,7 +99,7 @@ OBJECTS = (
     Mutant(
         "objects: a call that has timed out definitely is sent with its batch",
         "",
-        changed(CallSession, "_sweep", "not rpc.attempts and", "False and"),
+        changed(CallSession, "_remove_overdue", "not rpc.attempts and", "False and"),
     ),
     # Only the leader's executor writes entries, and it stamps the time.
     Mutant(

@@ -216,9 +216,12 @@ class LoopDriver(Driver):
         self._run_commands()
         for _ in range(_ROUNDS_MAX):
             now = self.loop.time()
+            # Receive first, so that after a stall of the event loop, nothing times out whose reply has arrived.
+            self.receive_replies(now)
+            self.receive_poll_replies(now)
+            self.receive_published(now)
             self.step(now)
-            count = self.receive_replies(now) + self.receive_poll_replies(now) + self.receive_published(now)
-            if not count and not self.has_work():
+            if not self.has_work():
                 break
         else:
             self.wake()

@@ -18,7 +18,8 @@ from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.node.requests import Call, CallSession
+from zmqraft.replicated.node.call_queue import Call
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 

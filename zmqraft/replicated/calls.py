@@ -22,9 +22,10 @@ from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, shown
+from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
 from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_result
 from zmqraft.replicated.node.node import SessionDriver
-from zmqraft.replicated.node.requests import COMMAND, Call, CallSession, Kind
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running

@@ -26,8 +26,9 @@ from zmqraft.replicated.calls import (
     value_types,
 )
 from zmqraft.replicated.locks import Locking
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
 from zmqraft.replicated.node.node import SessionDriver
-from zmqraft.replicated.node.requests import COMMAND, QUERY, CallSession, Kind
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated

@@ -26,8 +26,9 @@ from zmqraft.errors import (
     ZmqRaftError,
 )
 from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.messages import Watch, decode_result
-from zmqraft.replicated.node.requests import Call, Kind, Routine, Task
+from zmqraft.replicated.node.requests import Routine, Task
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import encode_key

@@ -13,8 +13,8 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import shown
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.node.call_queue import Kind
 from zmqraft.replicated.node.messages import decode_result
-from zmqraft.replicated.node.requests import Kind
 from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockInfo, LockRequest, check_text, check_ttl
 
 #: The default duration of a lease, in seconds.

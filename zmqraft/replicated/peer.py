@@ -7,6 +7,7 @@ import contextlib
 import os
 import random
 import sys
+import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -32,11 +33,12 @@ from zmqraft.replicated.calls import (
     value_types,
 )
 from zmqraft.replicated.locks import Locking
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route
 from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
-from zmqraft.replicated.node.requests import COMMAND, QUERY, CallSession
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.codec import Codec
@@ -152,8 +154,9 @@ class ReplicaChannel(Channel):
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
         self.watchers: dict[Callable[[], None], None] = {}
-        self._is_stepwise = is_stepwise
-        self._state = node.replica.state
+        # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
+        self._shown: Store | None = None
+        self._shown_lock = threading.RLock()
         self._route: Route | None = None
         self._members = node.members
         self._is_posted = self._is_open = self._has_failed = False
@@ -192,16 +195,22 @@ class ReplicaChannel(Channel):
 
     def _stepwise_store(self) -> Store:
         self.check_process()
-        return self._state.store
+        if (store := self._shown) is None:
+            with self._shown_lock:
+                store = self._shown = self._shown or self.node.replica.state.store
+        return store
 
     def advance(self) -> Position:
         """Let the objects show the latest state, and return its position. Call this in the driver's thread."""
-        self._state = self.node.replica.state
-        return self._state.position
+        position = self.node.replica.state.position
+        with self._shown_lock:
+            self._shown = None
+        return position
 
     def _on_change(self) -> None:
         node = self.node
-        is_awaited = self._is_stepwise or self.session.is_waiting or self.watchers
+        with self._shown_lock:
+            is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
         has_moved = node.route is not self._route or node.members is not self._members
         if not self._is_posted and (is_awaited or has_moved or node.phase is not Phase.RUNNING):
             self._is_posted = True

@@ -19,8 +19,8 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import CommandError, HistoryLostError, RequestTimeoutError, shown
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.node import messages
+from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import Operation, Position, ReadTable, RecordChange, Response
-from zmqraft.replicated.node.requests import Call
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
 from zmqraft.replicated.store.transaction import decode_at

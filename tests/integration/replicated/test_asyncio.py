@@ -39,13 +39,14 @@ def test_calls(cluster: Cluster) -> None:
 
 
 def test_blocked_event_loop_stops_no_one_else(cluster: Cluster) -> None:
-    """The leader keeps running commands, and its objects do not change until the next await."""
+    """The leader keeps running commands, and objects that were read do not change until the next await."""
 
     async def scenario() -> None:
         other, other_shop = cluster.start(ids="bc", wait=False)
         async with cluster.peer("a", shop := Shop(), Peer) as peer:
             cluster.peers["a"] = peer
             cluster.elect("a")
+            assert shop.total == 0
             assert [other.apply(other_shop.add), cluster.client().apply(Shop.add)] == [1, 2]
             assert shop.total == 0
             await peer.refresh()

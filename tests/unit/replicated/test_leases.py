@@ -20,6 +20,7 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node import executor
+from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
@@ -34,7 +35,7 @@ from zmqraft.replicated.node.messages import (
     decode_result,
     refusal,
 )
-from zmqraft.replicated.node.requests import Call, CallSession, Kind
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS, Locks

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import weakref
+from collections import Counter
 from concurrent.futures import Future
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 from support.session_driver import SECRET, URLS, Driver, Sent
 from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
+from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
     POSTPONED,
@@ -24,7 +27,7 @@ from zmqraft.replicated.node.messages import (
     decode_request,
     refusal,
 )
-from zmqraft.replicated.node.requests import Call, CallSession, Kind, Routine
+from zmqraft.replicated.node.requests import CallSession, Routine
 
 DISK_FULL = refusal(DiskFullError("full"))
 
@@ -158,6 +161,58 @@ def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
     assert batch == operation(sent)
     reply(Response(Status.OK, [RETURNED]).encode())
     assert (future.result(0), caller.batches()) == (RETURNED, [])
+
+
+# --- overload ---------------------------------------------------------------------------------------------------------
+
+
+def test_overload_leaves_throughput_intact(caller: Caller) -> None:
+    """The leader runs 1,024 calls per step, and gets twice as many."""
+    futures, in_flight = [], list[Sent]()
+    for _ in range(20):
+        futures += [caller.call("a", timeout=0.5) for _ in range(2048)]
+        for batch in in_flight:
+            caller.respond(batch, Status.OK, [RETURNED] * len(names(batch)))
+        in_flight = caller.batches()
+        caller.advance(0.1)
+    outcomes = Counter(error_type(future) for future in futures if future.done())
+    assert outcomes.keys() == {type(None), RequestTimeoutError}
+    assert outcomes[type(None)] == 19 * 1024
+    assert any("too many calls in flight" in str(future.exception()) for future in futures if future.done())
+
+
+def test_long_round_trip_only_delays_a_backlog(caller: Caller) -> None:
+    caller.call("a")
+    batch = caller.batch()
+    caller.now += 0.45
+    caller.respond(batch, Status.OK, [RETURNED])
+    futures = [caller.call("a", timeout=0.5) for _ in range(1000)]
+    for _ in range(4):
+        while batches := caller.batches():
+            for batch in batches:
+                caller.respond(batch, Status.OK, [RETURNED] * len(names(batch)))
+        caller.advance(0.05)
+    assert {future.result(0) for future in futures} == {RETURNED}
+
+
+def test_cancelled_calls_do_not_accumulate_without_a_leader(caller: Caller) -> None:
+    retained = weakref.WeakSet[Future[bytes]]()
+    for _ in range(10):
+        for _ in range(1000):
+            retained.add(future := caller.call("a", timeout=math.inf))
+            future.cancel()
+        caller.advance(0)
+    assert len(retained) <= 5000
+
+
+def test_sweeps_cost_little_in_a_long_queue(caller: Caller) -> None:
+    futures = [caller.call("a", timeout=1 + number / 20_000) for number in range(20_000)]
+    caller.advance(1.05)
+    expired = sum(map(Future.done, futures))
+    caller.advance(0.1)
+    assert 0 < expired == sum(map(Future.done, futures))
+    caller.advance(1)
+    assert all(map(Future.done, futures))
 
 
 # --- errors -----------------------------------------------------------------------------------------------------------

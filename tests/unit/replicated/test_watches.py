@@ -21,10 +21,10 @@ from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated.calls import BlockingCaller, Channel
 from zmqraft.replicated.node import messages, watches
+from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.leader import POLL_TIMEOUT
 from zmqraft.replicated.node.messages import Position, ReadTable, Status
 from zmqraft.replicated.node.replica import State
-from zmqraft.replicated.node.requests import Call
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key

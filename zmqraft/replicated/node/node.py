@@ -33,12 +33,13 @@ from zmqraft.errors import (
 from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
 from zmqraft.replicated.node import migration
+from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route, Threads
 from zmqraft.replicated.node.messages import Announce, Operation, Position, Queries, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.replica import Replica, State
-from zmqraft.replicated.node.requests import Call, CallSession, Routine, Task
+from zmqraft.replicated.node.requests import CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader
 from zmqraft.replicated.store.schema import SCHEMAS

@@ -7,24 +7,23 @@ batch goes to it directly.
 
 from __future__ import annotations
 
-import enum
 import math
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from zmqraft.client.session.requests import ClusterInfo, Request, RequestContext
 from zmqraft.client.session.session import ClientSession, transfer_time_s
-from zmqraft.errors import ClosedError, OutcomeUnknownError, RemoteProtocolError, RequestTimeoutError
+from zmqraft.errors import ClosedError, RemoteProtocolError
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallQueue, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
-    BATCH_SIZE,
-    CALLS_MAX,
     POSTPONED,
     SKIPPED,
     Commands,
+    Invocation,
     OpenSession,
     Operation,
     Position,
@@ -38,78 +37,17 @@ from zmqraft.replicated.node.messages import (
 
 _T = TypeVar("_T")
 
-#: The number of batches in flight, for commands and queries each. Each batch of commands needs a session of its own.
-_BATCHES_MAX: Final = 4
 #: Seconds after which an idle session is not used again. It may have expired, which would make a retry ambiguous.
 _SESSION_IDLE_MAX: Final = 300.0
 #: Seconds before a postponed call is submitted again.
 _RETRY_DELAY: Final = 0.1
-#: Minimum seconds between two sweeps for expired deadlines.
-_SWEEP_INTERVAL: Final = 0.005
+#: Minimum seconds between two sweeps for expired deadlines: in total, and per pending call, which bounds their cost.
+_SWEEP_INTERVAL, _SWEEP_INTERVAL_PER_CALL = 0.005, 10e-6
+#: Cancelled calls are also swept whenever the queues have doubled, from this length on.
+_SWEEP_COUNT_MIN: Final = 4096
 _RPC_TIMEOUT: Final = 0.5
 _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
-
-
-class Sink(Protocol):
-    """Receives the outcome of a call, like a future. It is done early if the caller has given up."""
-
-    def done(self) -> bool: ...
-    def set_result(self, result: Any, /) -> None: ...
-    def set_exception(self, exception: BaseException, /) -> None: ...
-
-
-class Kind(enum.IntEnum):
-    """How a call is sent. A plain enum would be slow as a dict key."""
-
-    COMMAND = enum.auto()
-    QUERY = enum.auto()
-    #: Alone, as the `Operation` that `Call.operation` returns at each attempt. The result is the `Response`.
-    OPERATION = enum.auto()
-
-
-#: For code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
-COMMAND, QUERY = Kind.COMMAND, Kind.QUERY
-
-
-class Call:
-    """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
-
-    __slots__ = (
-        "arguments",
-        "awaits_replica",
-        "deadline",
-        "is_urgent",
-        "key",
-        "kind",
-        "name",
-        "operation",
-        "reason",
-        "sink",
-    )
-
-    sink: Sink
-    operation: Callable[[], Operation]
-
-    def __init__(self, kind: Kind, name: str, arguments: bytes, key: bytes | None, deadline: float) -> None:
-        self.kind = kind
-        self.name = name
-        self.arguments = arguments
-        self.key = key
-        self.deadline = deadline
-        #: Whether the call only completes once local reads include it; see `CallSession.applied`.
-        self.awaits_replica = True
-        #: Whether the call overtakes those that wait to be sent.
-        self.is_urgent = False
-        #: Why the leader has postponed the call, if it has.
-        self.reason: str | None = None
-
-    @classmethod
-    def of(cls, operation: Callable[[], Operation], deadline: float = math.inf) -> Call:
-        """Return a call that is sent alone."""
-        call = cls(Kind.OPERATION, "the request", b"", None, deadline)
-        call.operation = operation
-        return call
 
 
 #: Background work in the session's thread. It yields a call and receives its outcome, or yields the time until which it
@@ -187,13 +125,17 @@ class _Lane:
 class _Rpc(Request):
     """One message and its calls."""
 
-    __slots__ = ("_retransmit_at", "_session", "attempts", "calls", "is_local", "lane", "operation")
+    __slots__ = ("_retransmit_at", "_session", "attempts", "calls", "is_local", "lane", "operation", "queue", "sent_at")
 
-    def __init__(self, session: CallSession, operation: Callable[[], Operation], calls: list[Call]) -> None:
+    def __init__(
+        self, session: CallSession, operation: Callable[[], Operation], calls: list[Call], queue: CallQueue, now: float
+    ) -> None:
         super().__init__([b""], self)
         self._session = session
         self.operation = operation
         self.calls = calls
+        self.queue = queue
+        self.sent_at = now
         self.lane: _Lane | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
@@ -257,15 +199,14 @@ class CallSession(ClientSession):
         self._follows_bootstrap = follows_bootstrap
         self._members: set[tuple[str, str]] = set()
         self._route: Route | None = None
-        self._queues: dict[Kind, deque[Call]] = {kind: deque() for kind in Kind}
+        self._queues = {kind: CallQueue() for kind in Kind}
         self._postponed: deque[tuple[float, Call]] = deque()
         self._rpcs: dict[_Rpc, None] = {}
-        # The batches of queries in flight, the number of lanes, those that are idle, and the request for another one.
-        self._query_count = self._lane_count = 0
+        # The lanes without a batch in flight, and the request for another one.
         self._idle_lanes: list[_Lane] = []
         self._opening: _Rpc | None = None
         self._has_work = False
-        self._sweep_at = math.inf
+        self._sweep_at, self._sweep_count = math.inf, _SWEEP_COUNT_MIN
         #: The error of the calls after `close`.
         self.close_error: Exception = ClosedError("the client is closed")
 
@@ -274,12 +215,12 @@ class CallSession(ClientSession):
     def submit(self, call: Call, _now: float = 0.0) -> None:
         """Queue a call for the next `tick`."""
         if self.closed:
-            _fail(call, self.close_error)
+            call.fail(self.close_error)
             return
         if call.is_urgent:
-            self._queues[call.kind].appendleft(call)
+            self._queues[call.kind].calls.appendleft(call)
         else:
-            self._queues[call.kind].append(call)
+            self._queues[call.kind].calls.append(call)
         self._has_work = True
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
@@ -320,7 +261,8 @@ class CallSession(ClientSession):
                     _resolve(zip(calls, results, strict=True))
 
     def tick(self, now: float) -> None:
-        if now >= self._sweep_at:
+        queues = self._queues
+        if now >= self._sweep_at or len(queues[COMMAND].calls) + len(queues[QUERY].calls) > self._sweep_count:
             self._sweep(now)
         while self._postponed and self._postponed[0][0] <= now:
             self.submit(self._postponed.popleft()[1])
@@ -344,14 +286,11 @@ class CallSession(ClientSession):
         if self.closed:
             return
         self.closed, self.close_error = True, error or self.close_error
-        calls = [call for call, _ in self._pending()]
-        for queue in self._queues.values():
-            queue.clear()
-        self._postponed, self._rpcs, self._unapplied, self.sleeping = deque(), {}, deque(), {}
-        self._has_work, self._sweep_at = False, math.inf
+        pending = self._remove_overdue(math.inf)
+        self._has_work, self.sleeping = False, {}
         super().close(error)
-        for call in calls:
-            _fail(call, self.close_error)
+        for call, _ in pending:
+            call.fail(self.close_error)
         for callback in [*self.on_close]:
             callback(self.close_error)
 
@@ -371,28 +310,36 @@ class CallSession(ClientSession):
 
     def _flush(self, now: float) -> None:
         commands, queries, singles = self._queues.values()
-        while commands and self._idle_lanes:
-            lane = self._idle_lanes[-1]
-            if now >= lane.used_at + _SESSION_IDLE_MAX:
-                self._idle_lanes.pop()
-                self._lane_count -= 1
-            elif calls := _take_batch(commands):
+        self._idle_lanes = [lane for lane in self._idle_lanes if now < lane.used_at + _SESSION_IDLE_MAX]
+        while commands.is_ready and self._idle_lanes:
+            if calls := self._take(commands, now):
+                lane = self._idle_lanes.pop()
                 lane.number += 1
                 member_id = None if self._route is None else self._member_id
-                batch = Commands(lane.id, lane.number, member_id, _invocations(calls))
-                self._start(partial(_identity, batch), calls, now).lane = self._idle_lanes.pop()
-        if commands and self._opening is None and self._lane_count < _BATCHES_MAX:
+                batch = partial(Commands, lane.id, lane.number, member_id, _invocations(calls))
+                self._start(batch, calls, now).lane = lane
+        if commands.is_ready and self._opening is None:
             self._opening = self._start(OpenSession, [], now)
-        while queries and self._query_count < _BATCHES_MAX:
-            if calls := _take_batch(queries):
-                self._query_count += 1
+        while queries.is_ready:
+            if calls := self._take(queries, now):
                 self._start(partial(Queries, _invocations(calls)), calls, now)
-        while singles:
-            if not (call := singles.popleft()).sink.done():
+        while singles.calls:
+            if not (call := singles.calls.popleft()).sink.done():
                 self._start(call.operation, [call], now)
 
+    def _take(self, queue: CallQueue, now: float) -> list[Call]:
+        calls, late = queue.take(now)
+        for call in late:
+            self._postpone(call, "this process has too many calls in flight", now)
+        return calls
+
+    def _postpone(self, call: Call, reason: str, now: float) -> None:
+        call.reason = reason
+        self._postponed.append((now + _RETRY_DELAY, call))
+
     def _start(self, operation: Callable[[], Operation], calls: list[Call], now: float) -> _Rpc:
-        rpc = _Rpc(self, operation, calls)
+        rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else Kind.OPERATION], now)
+        rpc.queue.batch_count += 1
         self._rpcs[rpc] = None
         self._send(rpc, now)
         return rpc
@@ -429,16 +376,15 @@ class CallSession(ClientSession):
         elif status is Status.SESSION_EXPIRED:
             if rpc.lane is None:
                 raise RemoteProtocolError("a request without a session cannot find it expired")
-            rpc.lane, self._lane_count = None, self._lane_count - 1
+            rpc.lane = None
             if rpc.attempts > 1:
                 self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
             else:
                 self._retire(rpc)
-                _requeue(self._queues[Kind.COMMAND], rpc.calls)
+                rpc.queue.requeue(rpc.calls)
         elif rpc is self._opening:
             if not isinstance(value, bytes):
                 raise RemoteProtocolError("the response does not have a session id")
-            self._lane_count += 1
             rpc.lane = _Lane(value, 0, now)
             self._retire(rpc)
         elif rpc.calls[0].kind is Kind.OPERATION:
@@ -452,26 +398,26 @@ class CallSession(ClientSession):
             raise RemoteProtocolError("the response does not have one result per call")
         if rpc.lane is not None:
             rpc.lane.used_at = now
+        rpc.queue.round_trip = now - rpc.sent_at
         self._retire(rpc)
         calls = rpc.calls
         # The results of calls that were not run sort last.
         if max(results) >= POSTPONED:
-            calls, results = self._resubmit(calls, results, now)
+            calls, results = self._resubmit(rpc, results, now)
         self._complete(position, calls, results)
 
-    def _resubmit(self, calls: list[Call], results: Sequence[bytes], now: float) -> tuple[list[Call], list[bytes]]:
+    def _resubmit(self, rpc: _Rpc, results: Sequence[bytes], now: float) -> tuple[list[Call], list[bytes]]:
         """Queue the calls that were not run again. Return the others, and their results."""
         finished, outcomes, skipped = [], [], []
-        for call, result in zip(calls, results, strict=True):
+        for call, result in zip(rpc.calls, results, strict=True):
             if result == SKIPPED:
                 skipped.append(call)
             elif result.startswith(POSTPONED):
-                call.reason = result[1:].decode(errors="replace")
-                self._postponed.append((now + _RETRY_DELAY, call))
+                self._postpone(call, result[1:].decode(errors="replace"), now)
             else:
                 finished.append(call)
                 outcomes.append(result)
-        _requeue(self._queues[calls[0].kind], skipped)
+        rpc.queue.requeue(skipped)
         return finished, outcomes
 
     def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
@@ -491,91 +437,65 @@ class CallSession(ClientSession):
             return
         calls = rpc.calls
         if rpc is self._opening:
-            calls, self._queues[Kind.COMMAND] = [*self._queues[Kind.COMMAND]], deque()
+            calls, self._queues[COMMAND].calls = [*self._queues[COMMAND].calls], deque()
         self._retire(rpc)
         for call in calls:
-            is_ambiguous = call.kind is Kind.COMMAND and rpc.calls and rpc.attempts > 1
+            is_ambiguous = call.kind is COMMAND and rpc.calls and rpc.attempts > 1
             cause = f"an earlier attempt got no response ({error})"
-            _fail(call, _outcome_unknown(call, cause) if is_ambiguous else error)
+            call.fail(call.outcome_unknown(cause) if is_ambiguous else error)
 
     def _retire(self, rpc: _Rpc) -> None:
         self._remove(rpc)
         del self._rpcs[rpc]
+        rpc.queue.batch_count -= 1
         self._has_work = True
         if rpc is self._opening:
             self._opening = None
         if rpc.lane is not None:
             self._idle_lanes.append(rpc.lane)
-        elif rpc.calls and rpc.calls[0].kind is Kind.QUERY:
-            self._query_count -= 1
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
-    def _pending(self) -> Iterator[tuple[Call, str | None]]:
-        """Yield every call. If it may have taken effect, also yield what it is waiting for."""
-        for queue in self._queues.values():
-            yield from ((call, None) for call in queue)
-        yield from ((call, None) for _, call in self._postponed)
-        for rpc in self._rpcs:
-            yield from ((call, "the leader did not respond in time" if rpc.attempts else None) for call in rpc.calls)
-        for _, calls, _ in self._unapplied:
-            yield from ((call, "the local replica did not catch up in time") for call in calls)
-
     def _sweep(self, now: float) -> None:
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
-        pending = [(call, waiting) for call, waiting in self._pending() if not call.sink.done()]
-        overdue = [(call, waiting) for call, waiting in pending if call.deadline <= now]
-        deadline = min((call.deadline for call, _ in pending if call.deadline > now), default=math.inf)
-        self._sweep_at = max(deadline, now + _SWEEP_INTERVAL)
-        problem = self.explain() if overdue and (self._route is None or self._route.submit is None) else None
+        problem = self.explain() if self._route is None or self._route.submit is None else None
+        # Only once all are removed, because the sinks may submit new ones.
+        for call, waiting in self._remove_overdue(now):
+            call.time_out(waiting, problem)
 
-        def is_live(call: Call) -> bool:
-            return call.deadline > now and not call.sink.done()
+    def _remove_overdue(self, now: float) -> list[tuple[Call, str | None]]:
+        """Remove the overdue and cancelled calls. Return the former, each with its argument for `Call.time_out`."""
+        overdue: list[tuple[Call, str | None]] = []
+        deadlines: list[float] = []
 
-        # Drop the calls first, because the sinks may submit new ones.
-        for kind, queue in self._queues.items():
-            self._queues[kind] = deque(filter(is_live, queue))
-        self._postponed = deque(each for each in self._postponed if is_live(each[1]))
-        self._unapplied = deque(each for each in self._unapplied if any(map(is_live, each[1])))
+        def live(calls: Collection[Call], waiting: str | None = None) -> list[Call]:
+            kept = [call for call in calls if call.deadline > now and not call.sink.done()]
+            if len(kept) < len(calls):
+                overdue.extend([(call, waiting) for call in calls if call.deadline <= now])
+            deadlines.extend([call.deadline for call in kept])
+            return kept
+
+        for queue in self._queues.values():
+            queue.calls = deque(live(queue.calls))
+        postponed = {*live([call for _, call in self._postponed])}
+        self._postponed = deque(each for each in self._postponed if each[1] in postponed)
         for rpc in [*self._rpcs]:
-            if not any(map(is_live, self._queues[Kind.COMMAND] if rpc is self._opening else rpc.calls)):
+            calls = live(rpc.calls, "the leader did not respond in time" if rpc.attempts else None)
+            is_needed = self._queues[COMMAND].calls if rpc is self._opening else calls
+            # If the overdue calls are reported as not run, they must not be sent with the others.
+            if not is_needed or (not rpc.attempts and len(calls) < len(rpc.calls)):
                 self.cancel(rpc)
                 self._retire(rpc)
-            elif not rpc.attempts and not all(map(is_live, rpc.calls)):
-                # The overdue calls are reported as not run, so they must not be sent with the others.
-                self.cancel(rpc)
-                self._retire(rpc)
-                _requeue(self._queues[rpc.calls[0].kind], filter(is_live, rpc.calls))
-        for call, waiting in overdue:
-            _fail(call, _timeout(call, waiting, call.reason or problem))
+                rpc.queue.requeue(calls)
+        lagging = "the local replica did not catch up in time"
+        self._unapplied = deque(each for each in self._unapplied if live(each[1], lagging))
+        interval = max(_SWEEP_INTERVAL, len(deadlines) * _SWEEP_INTERVAL_PER_CALL)
+        self._sweep_at = max(min(deadlines, default=math.inf), now + interval)
+        self._sweep_count = max(2 * len(deadlines), _SWEEP_COUNT_MIN)
+        return overdue
 
 
-def _identity(value: _T) -> _T:
-    return value
-
-
-def _take_batch(queue: deque[Call]) -> list[Call]:
-    calls: list[Call] = []
-    size = 0
-    for _ in range(min(len(queue), CALLS_MAX)):
-        if not (call := queue.popleft()).sink.done():
-            size += len(call.arguments)
-            if size > BATCH_SIZE and calls:
-                queue.appendleft(call)
-                break
-            calls.append(call)
-    return calls
-
-
-def _requeue(queue: deque[Call], calls: Iterable[Call]) -> None:
-    """Return calls that were not run to the front of a queue, but behind the urgent ones."""
-    urgent = []
-    while queue and queue[0].is_urgent:
-        urgent.append(queue.popleft())
-    queue.extendleft(reversed([*urgent, *calls]))
-
-
-def _invocations(calls: list[Call]) -> list[tuple[str, bytes | None, bytes]]:
+def _invocations(calls: list[Call]) -> list[Invocation]:
     return [(call.name, call.key, call.arguments) for call in calls]
 
 
@@ -583,26 +503,3 @@ def _resolve(outcomes: Iterable[tuple[Call, Any]]) -> None:
     for call, result in outcomes:
         if not call.sink.done():
             call.sink.set_result(result)
-
-
-def _fail(call: Call, error: BaseException) -> None:
-    if not call.sink.done():
-        call.sink.set_exception(error)
-
-
-def _outcome_unknown(call: Call, cause: str) -> OutcomeUnknownError:
-    remedy = "retry it with the same idempotency key" if call.key else "calls with an idempotency_key can be retried"
-    return OutcomeUnknownError(f"{call.name} may or may not take effect: {cause}; {remedy}")
-
-
-def _timeout(call: Call, waiting: str | None, problem: str | None) -> RequestTimeoutError:
-    detail = "" if problem is None else f" ({problem})"
-    error: RequestTimeoutError
-    if call.kind is Kind.COMMAND and waiting is not None:
-        error = _outcome_unknown(call, waiting + detail)
-    elif call.kind is Kind.COMMAND:
-        error = RequestTimeoutError(f"{call.name} timed out before it was run, so nothing was changed{detail}")
-    else:
-        error = RequestTimeoutError(f"{call.name or 'refresh()'} timed out: {waiting or 'no leader responded'}{detail}")
-    error.problem = problem
-    return error

@@ -19,8 +19,9 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import LockingBase
+from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.node import Node, SessionDriver
-from zmqraft.replicated.node.requests import Call, CallSession
+from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import PeerBase, catalog_of
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.testing.simulator import app_v1, app_v2
