@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from zmqraft.errors import RequestTimeoutError
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.node.messages import CALLS_MAX, Commands, encode_request
 from zmqraft.testing.simulator import SimulatedCluster
 from zmqraft.testing.simulator.applications import Applications
 from zmqraft.testing.simulator.callers import Application
@@ -86,3 +88,18 @@ def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     member.resume_from(copy)
     scenario.cluster.run(0.01)
     assert member.replica.state == expected != copy
+
+
+def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:
+    scenario = Scenario("client")
+    member, dropped = scenario.leader.machine, scenario.leader.running.dropped
+    caller = Caller("", "", KeyRole.WRITER)
+
+    def is_admitted(number: int, count: int) -> bool:
+        before, batch = dropped["too many pending calls"], Commands(b"", 1, None, [("", None, b"")] * count)
+        member.on_request((b"client", number.to_bytes(4)), *encode_request(batch), caller)
+        return dropped["too many pending calls"] == before
+
+    admitted = sum(CALLS_MAX for number in range(200) if is_admitted(number, CALLS_MAX))
+    assert 20_000 < admitted < 30_000
+    assert is_admitted(200, 1)

@@ -195,6 +195,17 @@ def test_long_round_trip_only_delays_a_backlog(caller: Caller) -> None:
     assert {future.result(0) for future in futures} == {RETURNED}
 
 
+def test_stays_connected_to_a_slow_leader(caller: Caller) -> None:
+    """A new connection would lose the responses, and put the retries at the end of the leader's backlog."""
+    for seconds in (0.4, 0.9, 2.3):
+        caller.call("a")
+        batch = caller.batch()
+        caller.advance(seconds)
+        caller.respond(batch, Status.OK, [RETURNED])
+        caller.read()
+    assert caller.session.counters.searches == 0
+
+
 def test_cancelled_calls_do_not_accumulate_without_a_leader(caller: Caller) -> None:
     retained = weakref.WeakSet[Future[bytes]]()
     for _ in range(10):

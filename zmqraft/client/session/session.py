@@ -73,6 +73,8 @@ _log = logging.getLogger("zmqraft.client")
 _UNSENT = sys.maxsize
 #: Poll interval while the leader is unresponsive, as a fraction of the RPC timeout.
 _POLL_INTERVAL_RATIO = 0.1
+#: Maximum delay before a probe, in the same unit. A leader that is only slow must respond to it before the timeout.
+_POLL_DELAY_RATIO_MAX = 0.8
 #: Minimum size of the deadline heap at which finished requests are swept.
 _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
@@ -317,7 +319,8 @@ class ClientSession:
         self.problem = None
         self.has_response = True
         # Allow twice the latency of this reply, so that probes do not add load to a busy leader.
-        self._poll_delay_s = max(2 * (now - request.touched_at), self._poll_interval_s)
+        delay_s = min(2 * (now - request.touched_at), self._timeout_s * _POLL_DELAY_RATIO_MAX)
+        self._poll_delay_s = max(delay_s, self._poll_interval_s)
         self._poll_at = now + self._poll_delay_s
         self.poll_urls = ()
         is_prompt = self._backoff > 1 and request.id in self._requests and now < request.touched_at + self._timeout_s

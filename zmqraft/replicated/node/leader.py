@@ -48,6 +48,9 @@ POLL_TIMEOUT: Final = 0.4
 #: The limits for pending requests and their bytes, for reads and writes each. Further requests are dropped and retried.
 _PENDING_COUNT_MAX: Final = 8192
 _PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
+#: The part of those bytes that is reserved for small requests, so that a bulk load does not starve lease renewals.
+_RESERVED_SIZE: Final = 16 * 1024 * 1024
+_SMALL_SIZE: Final = 16 * 1024
 #: Seconds before a new executor starts after the log has refused a proposal.
 _RESTART_DELAY: Final = 0.02
 #: Seconds after which the rest of a batch of queries must let others go first.
@@ -73,7 +76,8 @@ class _Pending:
         if request.route is not None:
             if request.route in self.requests:
                 return "retransmitted call"
-            if len(self.requests) >= _PENDING_COUNT_MAX or self._size >= _PENDING_SIZE_MAX:
+            size_max = _PENDING_SIZE_MAX - (_RESERVED_SIZE if request.size > _SMALL_SIZE else 0)
+            if len(self.requests) >= _PENDING_COUNT_MAX or self._size >= size_max:
                 return "too many pending calls"
         self.requests[request.route or request] = request
         self._size += request.size

@@ -22,7 +22,16 @@ from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
 from zmqraft.replicated.node.limits import ObjectLimits
-from zmqraft.replicated.node.messages import Operation, Position, Response, Status, decode_request, refusal
+from zmqraft.replicated.node.messages import (
+    Commands,
+    Operation,
+    Position,
+    Queries,
+    Response,
+    Status,
+    decode_request,
+    refusal,
+)
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
@@ -36,6 +45,9 @@ logger = logging.getLogger(__name__)
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
 _HELD_COUNT_MAX: Final = 4096
 _HELD_SIZE_MAX: Final = 64 * 1024 * 1024
+#: The bytes that each call adds to the size of its request. This is more than its memory, so that the limits for sizes
+#: also keep the leader's backlog of simple calls to about a second. Callers would give up on a much longer one.
+_CALL_SIZE: Final = 2048
 #: Seconds between attempts of a leader with a failed replica to transfer leadership.
 _TRANSFER_INTERVAL: Final = 1.0
 #: The number of failing timers that the status describes.
@@ -221,6 +233,8 @@ class Member(ExclusiveStateMachine):
     ) -> None:
         operation = decode_request(message_type, frames)
         size = sum(map(len, frames))
+        if isinstance(operation, (Commands, Queries)):
+            size += len(operation.calls) * _CALL_SIZE
         self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
 
     def on_leader_change(self) -> None:
