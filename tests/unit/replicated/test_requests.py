@@ -216,6 +216,13 @@ def test_cancelled_calls_do_not_accumulate_without_a_leader(caller: Caller) -> N
     assert len(retained) <= 5000
 
 
+def test_finished_call_is_freed_at_once(caller: Caller) -> None:
+    future = weakref.ref(caller.call("a"))
+    batch = caller.batch()
+    caller.respond(batch, Status.OK, [RETURNED])
+    assert future() is None
+
+
 def test_sweeps_cost_little_in_a_long_queue(caller: Caller) -> None:
     futures = [caller.call("a", timeout=1 + number / 20_000) for number in range(20_000)]
     caller.advance(1.05)

@@ -446,7 +446,8 @@ class CallSession(ClientSession):
 
     def _retire(self, rpc: _Rpc) -> None:
         self._remove(rpc)
-        del self._rpcs[rpc]
+        # As its own sink, the request would keep its calls in memory until the next garbage collection.
+        del self._rpcs[rpc], rpc.sink
         rpc.queue.batch_count -= 1
         self._has_work = True
         if rpc is self._opening:
