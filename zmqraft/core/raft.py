@@ -31,6 +31,8 @@ Thus the peer with the most up-to-date log can win: it campaigns if it is asked 
 for it. Another peer may win instead, if a quorum accepts its log. A peer that cannot win a pre-vote does not increment
 its term, so it cannot disrupt the election.
 
+A follower that finds the leader's process gone does not wait for its timeout; see `Raft.on_peer_down`.
+
 These rules affect only liveness: a pre-vote is not binding and changes no durable state. A leader still needs votes
 from a quorum of its own configuration in a single term, and each peer votes at most once per term, for a log that is
 at least as up-to-date as its own (§5.2, §5.4.1).
@@ -77,6 +79,9 @@ _REMOVAL_GRACE_FACTOR = 10
 _TIMEOUT_EXTENSION_TTL = 30.0
 #: Upper bound of `Raft.timeout_extension`, as a multiple of the maximum election timeout.
 _TIMEOUT_EXTENSION_FACTOR_MAX = 10
+
+#: The unit of the delays in an early election, as a fraction of the minimum election timeout.
+_EARLY_STEP_RATIO = 0.025
 
 #: Time slots per heartbeat interval. Heartbeats are aligned to slots, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
@@ -189,6 +194,8 @@ class Raft:
         #: The time of the last message from a leader.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
+        # The election deadline that `on_peer_down` has brought forward.
+        self._early_until = -math.inf
         # The cached CheckQuorum deadline; see `_update_quorum_deadline`.
         self._quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
@@ -471,6 +478,8 @@ class Raft:
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
             return self.leader_change_reason  # The previous election had no winner.
+        if self.leader_id is not None and self.in_early_election(now):
+            return f"{self.leader_id} closed its connection and refuses new ones"
         if self.leader_id is None or self.leader_contact_at == -math.inf:
             return "no known leader"
         return f"no heartbeat from {self.leader_id} for {(now - self.leader_contact_at) * 1000:.0f} ms"
@@ -541,6 +550,28 @@ class Raft:
 
     # --- elections --------------------------------------------------------------------------------------------------
 
+    def on_peer_down(self, peer_id: str, now: float) -> None:
+        """Handle evidence that a peer's process has ended. If it is the leader, begin an *early election*.
+
+        The leader lease ends, and the followers campaign in the order of their ids. The evidence may be wrong: the
+        pre-vote then fails unless a quorum has the same evidence, and the leader's next message restores the lease.
+        """
+        if self.role is not Role.FOLLOWER or peer_id != self.leader_id or not self._prevent_spiral_elections:
+            return
+        self.leader_contact_at = self._voted_at = -math.inf
+        self._early_until = max(self._early_until, self._election_at)
+        # Even the first one waits a little, so that the others have time to notice.
+        rank = sum(member < self.id for member in self.configuration.urls if member != peer_id)
+        self._election_at = min(self._election_at, now + (0.5 + 2 * rank) * self._early_step)
+
+    def in_early_election(self, now: float) -> bool:
+        """Return whether the leader seems to be down, although the election timeout has not expired yet."""
+        return now < self._early_until and self.leader_contact_at == -math.inf
+
+    @property
+    def _early_step(self) -> float:
+        return min(_EARLY_STEP_RATIO * self._timing.election_min, self._timing.vote_retry)
+
     def step_request_vote(self, request: RequestVote, now: float) -> VoteReply | None:
         """Handle a vote or pre-vote request (figure 2, RequestVote). Return None for this peer's own request."""
         if request.candidate_id == self.id:
@@ -576,6 +607,12 @@ class Raft:
         is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
         if is_behind and is_eligible and self._can_campaign:
             self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
+        elif not is_behind and self.in_early_election(now):
+            # All followers campaign at nearly the same time, so one of each pair must yield to avoid a split vote.
+            is_level = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
+            if self.in_pre_vote and is_level and self.id < request.candidate_id:
+                return False
+            self._election_at = max(self._election_at, self._early_until)
         return not is_behind
 
     def _vote_request_to(self, peer_id: str, now: float) -> RequestVote | None:
@@ -608,7 +645,8 @@ class Raft:
             self._rejected_by.add(peer_id)
             if self.in_pre_vote or reply.term < self.current_term:
                 # The voter may be in a leader lease, which expires soon; see `_in_leader_lease`.
-                self._vote_retry_at[peer_id] = now + self._timing.vote_retry
+                delay = self._early_step if self.in_early_election(now) else self._timing.vote_retry
+                self._vote_retry_at[peer_id] = now + delay
 
     # --- replication: follower --------------------------------------------------------------------------------------
 

@@ -48,9 +48,7 @@ _HANDSHAKE_TIMEOUT_S = 5.0
 #: The minimum duration of an abandoned attempt for its address to be demoted.
 _DEMOTION_THRESHOLD_S = 0.25
 #: The backoff doubles up to a limit, which is low so that a restarted peer is found quickly.
-_BACKOFF_MIN_S = 0.02
 _BACKOFF_MAX_S = 0.08
-_DISCONNECT_BACKOFF_MAX_S = 0.25
 _KEY_ERROR_BACKOFF_MAX_S = 1.0
 #: The minimum connection lifetime that resets the backoff.
 _BACKOFF_RESET_S = 1.0
@@ -130,6 +128,10 @@ class Connection:
     Raises:
         ConfigurationError: The URL is invalid, or ``keys`` is given and the URL has no public key.
     """
+
+    _backoff_min_s = 0.02
+    # The backoff limit for a server that closes connections, which may be shedding load.
+    _disconnect_backoff_max_s = 0.25
 
     def __init__(
         self,
@@ -322,6 +324,8 @@ class Connection:
         if event == zmq.EVENT_CONNECTED:
             self.state, self.deadline, self._tcp_fd = State.HANDSHAKE, now + _HANDSHAKE_TIMEOUT_S, value
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            if self.failure is Failure.REFUSED:
+                self.failures = 0  # This is a new process, so the backoff says nothing about it.
             self.state, self.deadline, self.failure = State.CONNECTED, math.inf, None
             self.established += 1
             self.setup_s = now - self._started_at
@@ -359,11 +363,11 @@ class Connection:
             self._back_off(max(self._observed, key=[*Failure].index), now)
 
     def _back_off(self, failure: Failure, now: float) -> None:
-        limit_s = _DISCONNECT_BACKOFF_MAX_S if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
+        limit_s = self._disconnect_backoff_max_s if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
         if failure.is_key_error:
             limit_s = _KEY_ERROR_BACKOFF_MAX_S
         self.state, self.failure = State.WAITING, failure
-        self.deadline = now + min(_BACKOFF_MIN_S * 2 ** min(self.failures, 10), limit_s)
+        self.deadline = now + min(self._backoff_min_s * 2 ** min(self.failures, 10), limit_s)
         self.failures += 1
 
 

@@ -1,19 +1,25 @@
-"""Clients continue with the new leader after the old one is killed, or paused with its connections open."""
+"""A leader is killed, is paused with its connections open, or only loses its connections."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import signal
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import zmqraft.asyncio
 from support.local_cluster import wait_for
+from support.process import PROXIED
 from support.process_cluster import SECRET, ProcessCluster
+from support.tcp_proxy import Link, Links
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
+from zmqraft.protocol import Protocols
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.loading import load_settings
 
@@ -50,6 +56,57 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
                 asyncio.wrap_future(peer.update(b"after")),
             )
             assert [client.counters.searches, blocking.counters.searches, embedded.counters.searches] == before
+
+
+class _ProxiedCluster(ProcessCluster):
+    """Each peer reaches the others through a proxy of its own."""
+
+    def __init__(self, directory: Path, links: Links) -> None:
+        self.links: dict[tuple[str, str], Link] = {}
+        super().__init__(directory, 3, electionTimeoutMin=3000, electionTimeoutMax=4000)
+        self.links = {pair: links.open(self.ports[pair[1]]) for pair in itertools.permutations(self.ids, 2)}
+        for peer_id in self.ids:
+            self.configure(peer_id)
+
+    def url(self, peer_id: str, seen_from: str | None = None) -> str:
+        link = self.links.get((seen_from or "", peer_id))
+        return self.urls[peer_id] if link is None else f"tcp://127.0.0.1:{link.port}"
+
+
+def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
+    with Links() as links, _ProxiedCluster(tmp_path, links) as cluster:
+        cluster.start(env=PROXIED)
+        client = cluster.client()
+        before = cluster.wait_applied(client.request_update(None, b"before"))
+        for _ in range(10):
+            counts = [link.connections for link in links.links]
+            for link in links.links:
+                links.cut(link)
+                links.restore(link)
+            for link, count in zip(links.links, counts, strict=True):
+                wait_for(lambda link=link, count=count: link.connections > count, "a new connection")
+            time.sleep(0.15)  # Without writes, which would restore the lease before an early election begins.
+        after = cluster.wait_applied(client.request_update(None, b"after"))
+        assert {info.term for info in after.values()} == {info.term for info in before.values()}
+
+
+def test_killed_leader_is_replaced_without_election_timeout(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path, 3, electionTimeoutMin=600_000, electionTimeoutMax=700_000) as cluster:
+        cluster.configure("1", electionTimeoutMin=2000, electionTimeoutMax=2100)
+        cluster.start()
+        client = cluster.client()
+        cluster.wait_applied(client.request_update(None, b"before"))
+        assert client.request_config().leader_id == "1"
+        for peer_id in ("2", "3"):
+            wait_for(partial(_is_connected, cluster, peer_id, "1"), "a link to the leader")
+        cluster.kill("1")
+        client.request_update(None, b"after")
+
+
+def _is_connected(cluster: ProcessCluster, source: str, target: str) -> bool:
+    with cluster.peer_client(source) as client:
+        (status,) = client.request(Protocols.PEER_STATUS)
+        return bool(status["links"][target]["state"] == "connected")
 
 
 def _transfer_leadership_away(peer: ZmqRaft) -> None:

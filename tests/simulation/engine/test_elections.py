@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from itertools import permutations
+from random import Random
 from statistics import median
 
 import pytest
 
-from support.virtual_cluster import SECRET, VirtualCluster, append, started
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, started
 from zmqraft.constants import REQUEST_VOTE
 from zmqraft.core.messages import AppendReply, SendAppend
 from zmqraft.errors import InvariantError
@@ -50,6 +52,64 @@ def test_failover_takes_one_election_timeout(size: int) -> None:
         cluster.leader()
         durations.append(cluster.now - before)
     assert median(durations) < 0.25
+
+
+class TestEarlyElection:
+    """See docs/protocol.md, "Early election"."""
+
+    @staticmethod
+    def report_down(peer: Peer, peer_id: str, delay: float = 0.0) -> None:
+        peer.call_later(delay, lambda: peer.call_soon(lambda: peer.running.peer_down(peer_id, peer.now())))
+
+    @pytest.mark.parametrize(("size", "delay", "skew"), [(3, 0.0005, 0.02), (3, 0.008, 0.02), (5, 0.0005, 0.004)])
+    def test_elects_successor_in_one_term(self, size: int, delay: float, skew: float) -> None:
+        """The followers notice at different times, and their logs may differ."""
+        for seed in range(15):
+            cluster, (leader, *followers) = settled(size, seed=seed, delay=delay)
+            term, random = leader.term, Random(seed)
+            cluster.cut = {(leader.id, peer.id) for peer in followers if random.random() < 0.3}
+            cluster.update(leader.id, b"in flight")
+            cluster.run(2 * delay)
+            cluster.crash(leader.id)
+            before = cluster.now
+            for peer in followers:
+                self.report_down(peer, leader.id, 2 * delay + random.uniform(0, skew))
+            assert cluster.leader().term == term + 1, seed
+            assert cluster.now - before < skew + 0.02 + 10 * delay, seed
+            assert cluster.leader().running.raft.leader_change_reason.endswith("refuses new ones")
+
+    @pytest.mark.parametrize(("size", "zmq_raft"), [(3, False), (5, False), (3, True)])
+    def test_flapping_deposes_no_healthy_leader(self, size: int, zmq_raft: bool) -> None:
+        """All connections are reset again and again, and a minority is even refused by the leader."""
+        cluster, (leader, *followers) = settled(size, zmq_raft=zmq_raft)
+        term, random = leader.term, Random(1)
+        for _ in range(100):
+            for source, target in permutations(cluster.ids, 2):
+                cluster.link_lost(cluster.peers[source], target)
+            for peer in followers[: size // 2]:
+                self.report_down(peer, leader.id)
+            cluster.run(random.uniform(0.01, 0.1))
+        cluster.commit(b"after")
+        assert [peer.term for peer in cluster.peers.values()] == [term] * size
+        assert any(message[1] == REQUEST_VOTE for _, _, message in cluster.sent[-100:])
+
+    def test_falls_back_to_timeout_with_zmq_raft_voters(self) -> None:
+        cluster, (leader, follower, other) = settled(zmq_raft=True)
+        term = leader.term
+        cluster.crash(leader.id)
+        other.running.raft._election_at += 10
+        self.report_down(follower, leader.id)
+        cluster.run(0.1)
+        assert follower.term == term
+        cluster.run_until(lambda: follower.role == "leader", 0.3)
+
+    @pytest.mark.parametrize("has_pre_vote", [True, False])
+    def test_ignores_other_followers_and_needs_pre_vote(self, has_pre_vote: bool) -> None:
+        cluster, (leader, follower, other) = settled(prevent_spiral_elections=has_pre_vote)
+        cluster.sent.clear()
+        self.report_down(follower, other.id if has_pre_vote else leader.id)
+        cluster.run(0.5)
+        assert [message for _, _, message in cluster.sent if message[1] == REQUEST_VOTE] == []
 
 
 def test_persists_vote_before_reply() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
+from support.session_driver import GRACE_S, PEERS, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
@@ -468,6 +468,24 @@ class TestUnresponsiveLeader:
         driver.committed(message, 2)
         assert sink.result == 2
         assert driver.links == [URLS["1"]]
+
+    @pytest.mark.parametrize("is_idle", [False, True])
+    def test_polls_at_once_if_leader_refuses_connections(self, is_idle: bool) -> None:
+        driver = ready()
+        if not is_idle:
+            driver.update()
+        driver.session.on_connection_failure(driver.now)
+        driver.advance(TICK)
+        assert driver.polled == []
+        driver.session.on_connection_failure(driver.now, is_refused=True)
+        if is_idle:
+            driver.update()
+        driver.advance(0.02)
+        assert len(driver.polled) == 1, "the next poll must wait for the reply"
+        reply = [b"\1", *Protocols.REQUEST_CONFIG.encode_response(False, None, PEERS)]
+        driver.session.receive_poll_reply(reply, driver.now)
+        driver.advance(0.01)
+        assert len(driver.polled) == 2
 
     def test_slow_commits_do_not_trigger_polling(self) -> None:
         driver = ready("1")

@@ -317,7 +317,7 @@ class Driver(ABC):
             if dealer.failure is not None:
                 self.receive_replies(now)
                 if self._link == session.link:
-                    session.on_connection_failure(now)
+                    session.on_connection_failure(now, is_refused=dealer.failure is Failure.REFUSED)
             # An idle client does not reconnect until it has a message to send; see `_flush`.
             if dealer.failure is None or session.request_count:
                 active.append(dealer)

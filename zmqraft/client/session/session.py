@@ -24,7 +24,8 @@ update that is merely queued at the leader is not retransmitted unless a later u
 A cluster elects a new leader in about half the RPC timeout, so the session reacts before that timeout expires. If the
 leader is slower than usual, the session probes it. A healthy leader replies at once, even while an update is slow.
 Without a reply, the session polls the other peers over separate connections until one reports a new leader. It keeps
-the leader connection meanwhile, because the old leader may only be slow.
+the leader connection meanwhile, because the old leader may only be slow. If the leader refuses connections, its
+followers elect a successor within milliseconds, so the session polls at once, and more often.
 
 Timeouts adapt to the link. They grow by the duration of the handshake, and do not run while a partial message is being
 transferred. Before abandoning a leader, the session also allows for the size of its requests, and backs off if the same
@@ -75,6 +76,10 @@ _UNSENT = sys.maxsize
 _POLL_INTERVAL_RATIO = 0.1
 #: Maximum delay before a probe, in the same unit. A leader that is only slow must respond to it before the timeout.
 _POLL_DELAY_RATIO_MAX = 0.8
+#: Delay between a poll's reply and the next poll after the leader has refused a connection: the minimum in seconds, and
+#: the fraction of the time since the refusal. Waiting for the reply keeps many clients from delaying the election.
+_REPOLL_DELAY_MIN_S = 0.005
+_REPOLL_DELAY_RATIO = 0.25
 #: Minimum size of the deadline heap at which finished requests are swept.
 _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
@@ -226,6 +231,8 @@ class ClientSession:
         #: Time of the next probe or poll, if a reply is still outstanding by then.
         self._poll_at = math.inf
         self._poll: list[bytes] | None = None
+        #: When the leader first refused to restore the current connection.
+        self._refused_at: float | None = None
 
     # --- driver interface -------------------------------------------------------------------------------------------
 
@@ -316,7 +323,7 @@ class ClientSession:
             else:
                 self.problem = reason
             return
-        self.problem = None
+        self.problem = self._refused_at = None
         self.has_response = True
         # Allow twice the latency of this reply, so that probes do not add load to a busy leader.
         delay_s = min(2 * (now - request.touched_at), self._timeout_s * _POLL_DELAY_RATIO_MAX)
@@ -361,13 +368,17 @@ class ClientSession:
             if self._phase is _Phase.PROBING:
                 self._phase_deadline = max(self._phase_deadline, progress_at + self._timeout_s)
 
-    def on_connection_failure(self, now: float) -> None:
+    def on_connection_failure(self, now: float, *, is_refused: bool = False) -> None:
         """Record that the current connection has failed. During discovery, move on to the next peer.
 
         If it was the connection to the leader, polling finds a successor faster than a new search would.
+        ``is_refused`` is whether the peer refuses connections, which usually means that its process has ended.
         """
         if self._phase is _Phase.PROBING:
             self._end_phase(now)
+        elif is_refused and self.ready and self.follows_leader and self._refused_at is None:
+            self._refused_at = self._poll_at = now
+            self._poll_delay_s = 0.0
 
     def receive_poll_reply(self, frames: Sequence[bytes], now: float) -> None:
         """Handle another peer's reply to a poll."""
@@ -378,6 +389,9 @@ class ClientSession:
             return
         if not self._is_other_cluster(info):
             self.follow(info.leader_id, info.peers, now)
+        if self._refused_at is not None:
+            delay_s = max(_REPOLL_DELAY_RATIO * (now - self._refused_at), _REPOLL_DELAY_MIN_S)
+            self._poll_at = min(self._poll_at, now + delay_s)
 
     def take_poll(self) -> list[bytes] | None:
         """Remove and return the poll to send to one of ``poll_urls``, if any."""
@@ -621,6 +635,7 @@ class ClientSession:
         self._sequence = self._overtaken_below = 0
         self._needs_probe = False
         self._poll_delay_s = self._poll_interval_s
+        self._refused_at = None
         self.poll_urls = ()
         self._phase_deadline = math.inf
 
@@ -785,7 +800,7 @@ class ClientSession:
 
     def _poll_for_leader(self, now: float) -> None:
         """Probe the leader. If a probe is already outstanding, poll the next of the other peers."""
-        if self._probes or now < self._extended_until:
+        if self._probes or now < self._extended_until or self._refused_at is not None:
             self.poll_urls = tuple(url for url in self._peers.urls if url != self.url)[:_POLLED_PEERS_MAX]
             self._poll = [_POLL_ID, *_Probe(self.secret).frames[1:]]
         else:

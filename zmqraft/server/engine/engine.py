@@ -549,6 +549,11 @@ class Engine:
         self._outbound.link_lost(peer_id, now)
         self._catch_up.link_lost(peer_id, now)
 
+    def peer_down(self, peer_id: str, now: float) -> None:
+        """Handle a refused attempt to restore a lost link; see `Raft.on_peer_down`. An iteration must follow."""
+        self.fast_path.suspend()
+        self.raft.on_peer_down(peer_id, now)
+
     def _after_step(self) -> None:
         """Handle a change of role or term before the next input, because it invalidates the requests in flight."""
         raft = self.raft

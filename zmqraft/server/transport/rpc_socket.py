@@ -55,6 +55,11 @@ class ZmqRpcSocket(Connection):
         watcher: Notified when a socket is opened or closed, so that it can update its poller.
     """
 
+    # A failover waits for the first attempt to reconnect; see `take_refusal`.
+    _backoff_min_s = 0.002
+    # A longer backoff would let a flapping connection cause an election timeout.
+    _disconnect_backoff_max_s = 0.04
+
     def __init__(
         self,
         context: zmq.Context[zmq.Socket[bytes]],
@@ -79,6 +84,8 @@ class ZmqRpcSocket(Connection):
         # Send time of the latest request.
         self._sent_at = -math.inf
         self._reported: set[Failure] = set()
+        # The value of `established` at the last refusal.
+        self._refused_after = 0
 
     def _open_socket(self, address: str) -> None:
         self._options[zmq.ROUTING_ID] = self._routing_id()
@@ -110,6 +117,16 @@ class ZmqRpcSocket(Connection):
         self._pending.clear()
         self._close_socket()
         return responses
+
+    def take_refusal(self) -> bool:
+        """Return True, once per lost connection, if an attempt to reconnect was refused.
+
+        A reset alone says nothing about the other peer. If nothing listens on its port either, its process has ended.
+        """
+        if self.failure is not Failure.REFUSED or self._refused_after == self.established:
+            return False
+        self._refused_after = self.established
+        return True
 
     def _close_socket(self) -> None:
         self._connected_socket = None

@@ -316,6 +316,9 @@ class PeerSockets:
             elif link.has_pending:
                 link.flush()
                 self._update_poll_events(link)
+            if link.take_refusal():
+                self._engine.peer_down(peer_id, now)
+                has_lost = True
         self._next_link_deadline = min((link.deadline for link in self._links.values()), default=math.inf)
         return has_lost
 

@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
@@ -134,6 +135,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.clients: dict[str, Callable[[str, list[bytes]], None]] = {}
         self._endpoints = itertools.count(1)
         self._crash_random = Random(f"{seed} crash")
+        self._refusal_random = Random(f"{seed} refusal")
         # By peer id, then by identity and message id: the frames, and whether the request is a duplicate.
         self._requests: dict[str, dict[tuple[bytes, bytes], tuple[Sequence[bytes], bool]]] = defaultdict(dict)
         #: Called with the peer and the error when a peer crashes.
@@ -240,12 +242,30 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.invariants.before_stop(peer)
             peer.stop()
         self.trace.note(self.now, f"{peer_id} {how}")
+        self._disconnect(peer_id)
+
+    def _disconnect(self, peer_id: str) -> None:
+        """Break the connections of a stopped peer. Usually, the others then find that it refuses new ones."""
         self.network.reset_all(peer_id)
+        for other in self.alive:
+            if self._refusal_random.random() < 0.8 and (peer_id, other.id) not in self.network.cut:
+                other.call_later(self._refusal_random.uniform(0.0, 0.03), partial(self.report_down, other, peer_id))
+
+    def report_down(self, peer: SimulatedPeer, peer_id: str) -> None:
+        """Tell a running ``peer`` that the peer ``peer_id`` refuses connections, whether or not that is true."""
+
+        def report() -> None:
+            self.trace.note(self.now, f"{peer.id} is refused by {peer_id}")
+            if peer.running.raft.leader_id == peer_id:
+                self.invariants.protocol.on_leader_down(peer.id)
+            peer.running.peer_down(peer_id, peer.now())
+
+        peer.call_soon(report)
 
     def on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         self.trace.note(self.now, f"{peer.id} crashes: {failure!r}" if str(failure) else f"{peer.id} loses power")
         self.invariants.before_stop(peer)
-        self.network.reset_all(peer.id)
+        self._disconnect(peer.id)
         if isinstance(failure, PowerCut):
             peer.disk.power_cut(self._crash_random)
         else:

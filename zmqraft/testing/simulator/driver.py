@@ -88,7 +88,7 @@ class SimulatedDriver:
 
     def _on_refused(self, link: int, now: float) -> None:
         if link == self._session.link:
-            self._session.on_connection_failure(now)
+            self._session.on_connection_failure(now, is_refused=True)
 
     def _step(self) -> None:
         """Run the commands and the session's timers, and flush its outgoing messages."""
@@ -102,8 +102,8 @@ class SimulatedDriver:
             if self._target:
                 cluster.network.close(self._name, self._target)
             self._target = "" if session.url is None else cluster.id_of(session.url)
-            if self._target and cluster.peers[self._target].engine is None:
-                self._process.call_at(now + 0.002, partial(self.post, partial(self._on_refused, self._link)))
+        if self._target and cluster.peers[self._target].engine is None and session.next_frames() is not None:
+            self._process.call_at(now + 0.002, partial(self.post, partial(self._on_refused, self._link)))
         while self._target and (frames := session.next_frames()) is not None:
             cluster.network.send(self._name, self._target, [*frames])
             session.mark_sent()

@@ -232,6 +232,12 @@ class Faults:
             target = random.choice([peer_id for peer_id in self._cluster.ids if peer_id != source] or [source])
             self._network.reset(source, target)
             self.delivered["reconnect"] += 1
+        # A firewall may also refuse the next attempts, so that a running peer seems to be down.
+        victim = self._victim(random)
+        for peer in self._cluster.alive:
+            if peer is not victim and random.random() < 0.5:
+                self._network.reset(peer.id, victim.id)
+                self._cluster.report_down(peer, victim.id)
 
     def _misrouting(self, fault: Fault, random: Random) -> None:
         """Route some of a peer's links to the wrong peer. Established connections outlast the fault."""

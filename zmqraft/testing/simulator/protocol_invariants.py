@@ -53,6 +53,10 @@ class ProtocolInvariants:
             self._leader_contact.pop(peer_id, None)
             self._stickiness_grace[peer_id] = 2
 
+    def on_leader_down(self, peer_id: str) -> None:
+        """Record that a peer has reason to end its leader lease. All other peers must keep theirs."""
+        self._leader_contact.pop(peer_id, None)
+
     def after_iteration(self, peer: SimulatedPeer) -> None:
         """Check that a follower campaigns in time unless it has leader contact or grants a vote (Raft, §5.2)."""
         raft, in_iteration = peer.running.raft, peer.in_iteration

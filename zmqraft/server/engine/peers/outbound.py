@@ -256,8 +256,8 @@ class OutboundRpcs:
             term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
             if self._raft.in_pre_vote:
                 # zmq-raft has no pre-vote. As in its own elections, any response counts as a grant (docs/protocol.md,
-                # "Elections and commits", difference 2).
-                granted = would_grant is not False
+                # "Elections and commits", difference 2), but only after a timeout: it does not confirm a suspicion.
+                granted = not self._raft.in_early_election(now) if would_grant is None else would_grant
             vote = VoteReply(self._checked_term(term), granted)
             peer.close_requests(count, now)
             self._raft.step_vote_reply(peer.id, vote, now)
