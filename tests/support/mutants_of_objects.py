@@ -196,7 +196,7 @@ OBJECTS = (
     RareMutant(
         "objects: a watch skips compacted changes",
         "",
-        changed(Watches, "_skip_snapshot", " and changed_at <= watcher.revision", ""),
+        changed(Watches, "_skip_snapshot", " and changed_at <= group.revision", ""),
         "unit/replicated/test_watches.py::test_compaction_fails_only_watchers_that_lack_changes",
     ),
     Mutant(

@@ -27,7 +27,7 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.messages import Watch, decode_result
+from zmqraft.replicated.node.messages import WATCH_WAIT, Watch, decode_result
 from zmqraft.replicated.node.requests import Routine, Task
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -296,7 +296,9 @@ class LeaseKeeper:
         while self._error is None and self.request is not None and not self.request.is_held:
             watch = partial(Watch, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
-                _, (revision, changes), position = yield Call.of(watch)
+                _, (revision, changes), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
+            except RequestTimeoutError:
+                continue
             except ZmqRaftError:
                 renewer.wake()
                 yield self._driver.now() + _RENEW_AT * self.terms.ttl

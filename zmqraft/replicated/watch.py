@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
@@ -20,7 +19,7 @@ from zmqraft.errors import CommandError, HistoryLostError, RequestTimeoutError, 
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import Operation, Position, ReadTable, RecordChange, Response
+from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
 from zmqraft.replicated.store.transaction import decode_at
@@ -29,7 +28,8 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _W = TypeVar("_W")
 
-#: Seconds after which a request is replaced, so that one whose watch was abandoned does not stay forever.
+#: Seconds after which a request is replaced, because its response may be lost, or its watch abandoned.
+_WATCH_TIMEOUT: Final = 2 * WATCH_WAIT
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
 _RETRY_DELAY: Final = 0.1
@@ -78,6 +78,26 @@ def key_bounds(prefix: Any, start: Any, stop: Any) -> tuple[bytes, bytes | None]
     return prefix_range(prefix)
 
 
+class _Request:
+    """The `Sink` of a request, for which several watches can wait. It leaves ``requests`` when it is done."""
+
+    def __init__(self, requests: dict[object, _Request], key: object) -> None:
+        self.outcome: Response | BaseException | None = None
+        self.signals: list[Signal] = []
+        self._requests, self._key = requests, key
+
+    def done(self) -> bool:
+        return self.outcome is not None
+
+    def set_result(self, result: Response | BaseException, /) -> None:
+        self._requests.pop(self._key, None)
+        self.outcome = result
+        for signal in self.signals:
+            signal.set()
+
+    set_exception = set_result
+
+
 class _Cursor:
     """Fetches the changes of a selection. An interrupted `read` loses nothing, because its request stays in flight.
 
@@ -99,7 +119,7 @@ class _Cursor:
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
-        self._request: tuple[Future[Response], Signal] | None = None
+        self._request: tuple[_Request, Signal] | None = None
         self._is_reading = False
         self._process_id = os.getpid()
 
@@ -168,24 +188,36 @@ class _Cursor:
         """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
         channel = self.caller._channel
         while True:
-            future, signal = self._request = self._request or self._start(operation)
-            while not future.done():
-                if not await signal.wait(deadline) and channel.driver.now() >= deadline and not future.done():
+            request, signal = self._request = self._request or self._start(operation)
+            while not request.done():
+                if not await signal.wait(deadline) and channel.driver.now() >= deadline and not request.done():
                     raise self._timeout_error()
             self._request = None
-            if not isinstance(future.exception(), RequestTimeoutError):
-                return future.result()
+            if isinstance(request.outcome, Response):
+                return request.outcome
+            if not isinstance(request.outcome, RequestTimeoutError | None):
+                raise request.outcome
 
     def _timeout_error(self) -> RequestTimeoutError:
         return RequestTimeoutError(f"no change of {self._selection.space} has arrived within {self._timeout:g} s")
 
-    def _start(self, operation: Operation) -> tuple[Future[Response], Signal]:
-        future, signal = Future[Response](), self.caller._new_signal()
-        future.add_done_callback(lambda _: signal.set())
-        call = Call.of(lambda: operation, self.caller._channel.driver.now() + _REQUEST_TIMEOUT)
-        call.sink = future
-        self.caller._submit(call)
-        return future, signal
+    def _start(self, operation: Operation) -> tuple[_Request, Signal]:
+        channel, signal = self.caller._channel, self.caller._new_signal()
+        # The changes after a position are the same for all who ask. A page must be read after the watch has begun.
+        is_shared = isinstance(operation, messages.Watch) and operation.position is not None and operation.wait
+        requests, key = channel.watch_requests if is_shared else {}, (self._process_id, operation)
+        request = requests.setdefault(key, new := _Request(requests, key))
+        request.signals.append(signal)
+        if request is new:
+            timeout = _WATCH_TIMEOUT if isinstance(operation, messages.Watch) and operation.wait else _REQUEST_TIMEOUT
+            call = Call.of(lambda: operation, channel.driver.now() + timeout)
+            call.sink = request
+            try:
+                self.caller._submit(call)
+            except BaseException:
+                request.set_exception(RequestTimeoutError("the request was not sent"))  # the others send it again
+                raise
+        return request, signal
 
 
 class Watch(Generic[_K, _V]):

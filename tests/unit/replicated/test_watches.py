@@ -22,8 +22,7 @@ from zmqraft.protocol import LogEntry
 from zmqraft.replicated.calls import BlockingCaller, Channel
 from zmqraft.replicated.node import messages, watches
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.leader import POLL_TIMEOUT
-from zmqraft.replicated.node.messages import Position, ReadTable, Status
+from zmqraft.replicated.node.messages import WATCH_WAIT, Position, ReadTable, Status
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries, gaps
@@ -143,8 +142,8 @@ class Cluster(BlockingCaller):
             else:
                 self._wake_at = next(self._steps)
 
-    def _respond(self, call: Any, frame: bytes) -> None:
-        if call in self._pending:
+    def _respond(self, request: Any, frame: bytes) -> None:
+        if (call := request.call) in self._pending:
             self._pending.remove(call)
             if (response := messages.decode_response([frame])).status is Status.OK:
                 call.sink.set_result(response)
@@ -156,13 +155,14 @@ class Cluster(BlockingCaller):
     def _submit(self, call: Call) -> None:
         self._pending.append(call)
         operation = messages.decode_request(*messages.encode_request(call.operation()))
+        request = SimpleNamespace(operation=operation, call=call)
         if isinstance(operation, ReadTable):
             with pytest.raises(StopIteration) as end:
                 next(watches.read_table(self.states[-1], operation))
-            self._respond(call, end.value.value.encode())
+            self._respond(request, end.value.value.encode())
         else:
             assert isinstance(operation, messages.Watch)
-            self._watches.add(cast(Any, call), operation, self.now + POLL_TIMEOUT * operation.wait)
+            self._watches.add(cast(Any, request), operation)
 
     def _new_signal(self) -> Any:
         events: list[None] = []
@@ -324,7 +324,7 @@ def test_snapshot_within_fragments_fails_watcher() -> None:
 
 
 def test_short_timeouts_keep_up_with_other_keys(cluster: Cluster) -> None:
-    watch = cluster.watch("a", timeout=POLL_TIMEOUT / 10)
+    watch = cluster.watch("a", timeout=WATCH_WAIT / 10)
     for _ in range(25):
         cluster.write({"b": cluster.revision})
         assert drain(watch) == []
@@ -434,6 +434,26 @@ def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monke
     cluster.run()
     assert (len(decoded), len(cluster._pending)) == (1, 99)
     assert next(watchers[7]).value == 1
+
+
+def test_equal_watches_share_one_request(cluster: Cluster) -> None:
+    watchers = [cluster.watch("a", timeout=0.001) for _ in range(100)]
+    assert not any(map(drain, watchers))
+    assert len(cluster._pending) == 1
+    first, second = cluster.write({"a": [1]}), cluster.write({"a": [2]})
+    # What one reader does with its value must not reach the others.
+    next(watchers[0]).value.clear()
+    assert all(summary(drain(each)) == [(first, "a", [1]), (second, "a", [2])] for each in watchers[1:])
+    assert summary(drain(watchers[0])) == [(second, "a", [2])]
+
+
+def test_idle_watchers_advance_as_one(cluster: Cluster) -> None:
+    watchers = []
+    for number in range(20):
+        cluster.write({"other": number})
+        watchers.append(cluster.watch(f"{number}/", timeout=0.001))
+        assert not drain(watchers[-1])
+    assert (len(cluster._pending), len(cluster._watches._groups)) == (20, 1)
 
 
 @pytest.mark.parametrize("fields", [(-1, None), (1, (b"", 1, -1)), (1, (b"", 1)), ("1", None)])

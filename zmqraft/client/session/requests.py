@@ -211,7 +211,7 @@ class Request:
 
     __slots__ = ("deadline", "duplicates", "frames", "live", "number", "sequence", "sink", "touched_at")
 
-    liveness: ClassVar[Liveness] = Liveness.REPLIES
+    liveness: Liveness = Liveness.REPLIES
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
         self.frames = frames

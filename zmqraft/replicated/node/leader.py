@@ -42,7 +42,7 @@ from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import FixedView
 from zmqraft.server.engine.exclusive import ExclusiveHandle
 
-#: Seconds for which a request for entries or changes waits for new ones. Clients retransmit after 0.5 s.
+#: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
 
 #: The limits for pending requests and their bytes, for reads and writes each. Further requests are dropped and retried.
@@ -161,7 +161,7 @@ class Leader:
         elif isinstance(operation, ReadTable):
             self._read(request, lambda: self._in_background(request, read_table(self._state, operation)))
         elif isinstance(operation, Watch):
-            watch = partial(self._watches.add, request, operation, self._services.now() + POLL_TIMEOUT * operation.wait)
+            watch = partial(self._watches.add, request, operation)
             if self._watches.is_ahead(operation):
                 self._read(request, watch)
             else:

@@ -29,6 +29,8 @@ QUERY_SIZE_MAX: Final = 256 * 1024
 #: The size of an idempotency key on the wire, where it is a hash.
 KEY_SIZE: Final = 20
 SESSION_ID_SIZE: Final = 12
+#: The maximum seconds for which a `Watch` waits for changes.
+WATCH_WAIT: Final = 2.0
 #: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
 DROP: Final = "#drop"
 

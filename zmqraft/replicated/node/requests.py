@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
-from zmqraft.client.session.requests import ClusterInfo, Request, RequestContext
+from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession, transfer_time_s
 from zmqraft.errors import ClosedError, RemoteProtocolError
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallQueue, Kind
@@ -30,6 +30,7 @@ from zmqraft.replicated.node.messages import (
     Queries,
     Response,
     Status,
+    Watch,
     decode_refusal,
     decode_response,
     encode_request,
@@ -125,7 +126,18 @@ class _Lane:
 class _Rpc(Request):
     """One message and its calls."""
 
-    __slots__ = ("_retransmit_at", "_session", "attempts", "calls", "is_local", "lane", "operation", "queue", "sent_at")
+    __slots__ = (
+        "_retransmit_at",
+        "_session",
+        "attempts",
+        "calls",
+        "is_local",
+        "lane",
+        "liveness",
+        "operation",
+        "queue",
+        "sent_at",
+    )
 
     def __init__(
         self, session: CallSession, operation: Callable[[], Operation], calls: list[Call], queue: CallQueue, now: float
@@ -143,7 +155,9 @@ class _Rpc(Request):
         self._retransmit_at = -math.inf
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        message_type, frames = encode_request(self.operation())
+        message_type, frames = encode_request(operation := self.operation())
+        # A watch may wait for longer than the RPC timeout. If its response is lost, the caller sends a new one.
+        self.liveness = Liveness.REPLIES_ONCE if isinstance(operation, Watch) and operation.wait else Liveness.REPLIES
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
         # The leader must also send the effects to its followers. Another copy would compete with them for the link.

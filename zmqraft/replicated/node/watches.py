@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter, itemgetter
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar, cast
 
 from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError
@@ -21,6 +21,7 @@ from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.replicated.node.executor import Request
 from zmqraft.replicated.node.messages import (
     PAGE_SIZE,
+    WATCH_WAIT,
     Position,
     ReadTable,
     RecordChange,
@@ -43,15 +44,22 @@ _COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.h
 _REPLACED: Final = "the cluster has another history, as after a recovery or a restore from a backup"
 
 
+_Range: TypeAlias = tuple[bytes, bytes | None]
+
+
 @dataclass(eq=False, slots=True)
-class _Watcher:
-    request: Request
-    watch: Watch
+class _Group:
+    """Watchers of one space that have come equally far. They advance together, so an idle one costs almost nothing."""
+
+    space: str
+    wait: bool
+    #: When the earliest watcher needs a response. The others then get theirs, too.
     deadline: float
-    #: There are no changes for this watcher up to this revision, ...
+    #: There are no changes for these watchers up to this revision, ...
     revision: int
     #: ... nor up to this position, which is None until the entry of the revision is found.
     position: Position | None
+    requests: dict[_Range, list[Request]]
 
     @property
     def index(self) -> int:
@@ -60,6 +68,11 @@ class _Watcher:
     def advance(self, position: Position, revision: int) -> None:
         if position.log_index >= self.index:
             self.position, self.revision = position, max(revision, self.revision)
+
+    def absorb(self, other: _Group) -> None:
+        self.deadline = min(self.deadline, other.deadline)
+        for keys, requests in other.requests.items():
+            self.requests.setdefault(keys, []).extend(requests)
 
 
 @dataclass(slots=True)
@@ -86,14 +99,17 @@ class _Piece:
                 elif not record:
                     self.drops[name] = revision
 
-    def select(self, watch: Watch, after: int) -> list[RecordChange]:
-        """Return the changes in a range, ordered by revision and then by key."""
-        changes = self.changes[watch.space]
-        keys = self._sorted.get(watch.space) or self._sorted.setdefault(watch.space, sorted(changes))
-        high = len(keys) if watch.stop is None else bisect_left(keys, (watch.stop,))
-        found = keys[bisect_left(keys, (watch.start,)) : high]
-        selected = [(revision, key, changes[key, revision]) for key, revision in found if revision > after]
-        return sorted(selected, key=itemgetter(0))
+    def select(self, space: str, ranges: Iterable[_Range], after: int) -> dict[_Range, list[RecordChange]]:
+        """Return the changes after a revision in each range that has any, ordered by revision and then by key."""
+        if not (changes := self.changes[space]):
+            return {}
+        keys = self._sorted.get(space) or self._sorted.setdefault(space, sorted(changes))
+        first, last, selected = keys[0][0], keys[-1][0], {}
+        for start, stop in [each for each in ranges if each[0] <= last and (each[1] is None or first < each[1])]:
+            found = keys[bisect_left(keys, (start,)) : len(keys) if stop is None else bisect_left(keys, (stop,))]
+            if later := [(revision, key, changes[key, revision]) for key, revision in found if revision > after]:
+                selected[start, stop] = sorted(later, key=itemgetter(0))
+        return selected
 
 
 class Watches:
@@ -126,8 +142,9 @@ class Watches:
         # The latest state, and the one before the latest change of a watched space.
         self._state = self._state_before = state
         self._has_changes = False
-        self._inbox: deque[_Watcher] = deque()
-        self._watchers: dict[_Watcher, None] = {}
+        self._inbox: deque[_Group] = deque()
+        self._groups: list[_Group] = []
+        self._outbox: list[tuple[list[Request], bytes]] = []
         self._spaces: set[str] = set()
 
     def close(self) -> None:
@@ -144,8 +161,8 @@ class Watches:
         seen = watch.position
         return seen is not None and (seen.origin != position.origin or seen.log_index > position.log_index)
 
-    def add(self, request: Request, watch: Watch, deadline: float) -> None:
-        """Serve a watch by ``deadline``. If it `is_ahead`, confirm the leadership first, because it is then refused."""
+    def add(self, request: Request, watch: Watch) -> None:
+        """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
         seen, first = watch.position, self._log.snapshot.index
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
             self._respond(request, _lost(watch, _REPLACED))
@@ -153,7 +170,8 @@ class Watches:
         elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:
             self._respond(request, _lost(watch, _COMPACTED if seen.log_index < first else _REPLACED))
         else:
-            self._inbox.append(_Watcher(request, watch, deadline, watch.revision, seen))
+            deadline, requests = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [request]}
+            self._inbox.append(_Group(watch.space, watch.wait, deadline, watch.revision, seen, requests))
             self._worker = self._worker or self._start_worker("watches", self._steps())
             self._worker.wake()
 
@@ -167,58 +185,77 @@ class Watches:
         elif before.store.revision > self._state_before.store.revision + _STATE_AGE_MAX:
             self._state_before = before
 
+    def _respond_all(self, responses: list[tuple[list[Request], bytes]]) -> None:
+        for requests, frame in responses:
+            for request in requests:
+                self._respond(request, frame)
+
     # --- the worker ---------------------------------------------------------------------------------------------------
 
     def _steps(self) -> Steps[None]:
         while True:
             while self._inbox:
-                self._watchers[self._inbox.popleft()] = None
+                self._groups.append(self._inbox.popleft())
             # In this order, `on_applied` either reports a change, or the state includes it.
-            self._spaces, self._has_changes = {each.watch.space for each in self._watchers}, False
+            self._spaces, self._has_changes = {each.space for each in self._groups}, False
             before = self._state_before
             state = self._state
             yield from self._serve(before, state)
             now = self._now()
-            for watcher in [each for each in self._watchers if each.deadline <= now and each.position is not None]:
-                self._send(watcher, [])
-            is_behind = any(each.index < state.position.log_index for each in self._watchers)
+            for group in self._groups:
+                if group.requests and group.deadline <= now and group.position is not None:
+                    self._send(group, {keys: [] for keys in group.requests})
+            self._merge_groups()
+            if self._outbox:
+                responses, self._outbox = self._outbox, []
+                self._call_soon(partial(self._respond_all, responses))
+            is_behind = any(each.index < state.position.log_index for each in self._groups)
             if not (self._inbox or self._has_changes or is_behind):
-                yield min((each.deadline for each in self._watchers), default=math.inf)
+                yield min((each.deadline for each in self._groups), default=math.inf)
+
+    def _merge_groups(self) -> None:
+        merged: dict[object, _Group] = {}
+        for group in filter(attrgetter("requests"), self._groups):
+            first = merged.setdefault((group.space, group.wait, group.revision, group.position), group)
+            if first is not group:
+                first.absorb(group)
+        self._groups = [*merged.values()]
 
     def _serve(self, before: State, state: State) -> Steps[None]:
-        """Advance each watcher by up to one piece, so that those that are far behind do not starve the others."""
-        located: dict[int, Position | None] = {}
-        for watcher in self._watchers:
+        """Advance each group by up to one piece, so that those that are far behind do not starve the others."""
+        for group in self._groups:
             for position, store in (before, state):
-                space = store.spaces.get(watcher.watch.space)
-                if space is not None and space.revision <= watcher.revision <= store.revision:
-                    watcher.advance(position, store.revision)
-            if watcher.position is None:
-                if watcher.revision not in located:
-                    located[watcher.revision] = yield from self._locate(watcher.revision, state)
-                watcher.position = located[watcher.revision]
-        behind = [each for each in self._watchers if each.index < state.position.log_index]
+                space = store.spaces.get(group.space)
+                if space is not None and space.revision <= group.revision <= store.revision:
+                    group.advance(position, store.revision)
+        self._merge_groups()
+        for group in self._groups:
+            if group.position is None:
+                group.position = yield from self._locate(group.revision, state)
+        behind = [each for each in self._groups if each.index < state.position.log_index]
         piece: _Piece | None = None
-        for watcher in sorted(behind, key=attrgetter("index")):
-            if piece is None or watcher.index >= piece.end.log_index:
-                piece = yield from self._read_piece(watcher.index, state.position, PAGE_SIZE)
+        for group in sorted(behind, key=attrgetter("index")):
+            if piece is None or group.index >= piece.end.log_index:
+                piece = yield from self._read_piece(group.index, state.position, PAGE_SIZE)
             if piece is None:
-                yield from self._skip_snapshot(watcher, state.position.origin)
-            elif (dropped_at := piece.drops.get(watcher.watch.space, 0)) > watcher.revision:
-                self._finish(watcher, _lost(watcher.watch, f"the table was dropped at revision {dropped_at}"))
+                yield from self._skip_snapshot(group, state.position.origin)
+            elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
+                self._refuse(group, f"the table was dropped at revision {dropped_at}")
             else:
-                changes = piece.select(watcher.watch, watcher.revision)
-                watcher.advance(piece.end, piece.revision)
-                if changes:
-                    self._send(watcher, changes)
+                changes = piece.select(group.space, group.requests, group.revision)
+                group.advance(piece.end, piece.revision)
+                self._send(group, changes)
 
-    def _send(self, watcher: _Watcher, changes: list[RecordChange]) -> None:
-        assert watcher.position is not None
-        self._finish(watcher, Response(Status.OK, (watcher.revision, changes), watcher.position).encode())
+    def _send(self, group: _Group, changes: dict[_Range, list[RecordChange]]) -> None:
+        assert group.position is not None
+        for keys, selected in changes.items():
+            frame = Response(Status.OK, (group.revision, selected), group.position).encode()
+            self._outbox.append((group.requests.pop(keys), frame))
 
-    def _finish(self, watcher: _Watcher, frame: bytes) -> None:
-        del self._watchers[watcher]
-        self._call_soon(partial(self._respond, watcher.request, frame))
+    def _refuse(self, group: _Group, reason: str) -> None:
+        for requests in group.requests.values():
+            self._outbox += [([each], _lost(cast(Watch, each.operation), reason)) for each in requests]
+        group.requests.clear()
 
     def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
         results: list[_T] = []
@@ -284,20 +321,20 @@ class Watches:
             batch = yield from self._read(index, head.log_index)
         return None
 
-    def _skip_snapshot(self, watcher: _Watcher, origin: bytes) -> Steps[None]:
-        """Move a watcher to the start of the log if the compacted entries had nothing for it. Otherwise, refuse it."""
+    def _skip_snapshot(self, group: _Group, origin: bytes) -> Steps[None]:
+        """Move a group to the start of the log if the compacted entries had nothing for it. Otherwise, refuse it."""
 
         def read() -> tuple[Position, int]:
             snapshot = self._log.snapshot
-            changed_at = changed_at_in_snapshot(snapshot.chunks(PAGE_SIZE), watcher.watch.space)
+            changed_at = changed_at_in_snapshot(snapshot.chunks(PAGE_SIZE), group.space)
             return Position(origin, snapshot.term, snapshot.index), changed_at
 
         position, changed_at = yield from self._in_peer_thread(read)
         # A watcher can be at the start of the log and still lack the first fragments of the next entry.
-        if position.log_index > watcher.index and changed_at <= watcher.revision:
-            watcher.position = position
+        if position.log_index > group.index and changed_at <= group.revision:
+            group.position = position
         else:
-            self._finish(watcher, _lost(watcher.watch, _COMPACTED))
+            self._refuse(group, _COMPACTED)
 
 
 def read_table(state: State, operation: ReadTable) -> Steps[Response]:
