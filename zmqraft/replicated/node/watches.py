@@ -142,6 +142,8 @@ class Watches:
         # The latest state, and the one before the latest change of a watched space.
         self._state = self._state_before = state
         self._has_changes = False
+        # The entries of that change, which save the worker a round trip to the peer's thread.
+        self._recent: EntryBatch | None = None
         self._inbox: deque[_Group] = deque()
         self._groups: list[_Group] = []
         self._outbox: list[tuple[list[Request], bytes]] = []
@@ -180,10 +182,14 @@ class Watches:
         before, self._state = self._state, state
         watched, old, new = self._spaces, before.store.spaces, state.store.spaces
         if watched and self._worker and any(name in watched and new[name] is not old.get(name) for name in new):
+            self._recent = self._read_log(before.position.log_index + 1, state.position.log_index)
             self._state_before, self._has_changes = before, True
             self._worker.wake()
         elif before.store.revision > self._state_before.store.revision + _STATE_AGE_MAX:
             self._state_before = before
+
+    def _read_log(self, first: int, last: int) -> EntryBatch | None:
+        return self._log.read(first, last, PAGE_SIZE) if first > self._log.snapshot.index else None
 
     def _respond_all(self, responses: list[tuple[list[Request], bytes]]) -> None:
         for requests, frame in responses:
@@ -272,8 +278,9 @@ class Watches:
 
     def _read(self, first: int, last: int) -> Steps[EntryBatch | None]:
         """Return some entries from ``first`` on, or None if that one is compacted."""
-        log = self._log
-        return self._in_peer_thread(lambda: log.read(first, last, PAGE_SIZE) if first > log.snapshot.index else None)
+        if (recent := self._recent) is not None and recent.first_index == first:
+            return recent
+        return (yield from self._in_peer_thread(partial(self._read_log, first, last)))
 
     def _locate(self, revision: int, head: State) -> Steps[Position | None]:
         """Return the last position that has no later revision, or None if the log has none."""
