@@ -166,6 +166,8 @@ class Watches:
     def add(self, request: Request, watch: Watch) -> None:
         """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
         seen, first = watch.position, self._log.snapshot.index
+        if self._recent is not None and self._recent.first_index <= first:
+            self._recent = None
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
             self._respond(request, _lost(watch, _REPLACED))
         # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
