@@ -98,8 +98,8 @@ async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int 
         return await _rate(acquire, contenders, seconds)
 
 
-async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) -> float:
-    """Return the median time from the start of a write until the last watcher has it. Each has its own connection."""
+async def watch_delay_ms(connect: Connect, seconds: float, clients: int, watchers: int = 100) -> float:
+    """Return the median time from the start of a write until the last watcher has it, all in this process."""
 
     async def consume(changes: AsyncIterator[object]) -> None:
         async for _ in changes:
@@ -109,8 +109,8 @@ async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) 
     delays: list[float] = []
     async with contextlib.AsyncExitStack() as stack:
         writer = await stack.enter_async_context(_writable(connect))
-        for _ in range(watchers):
-            calls = await stack.enter_async_context(connect())
+        connected = [await stack.enter_async_context(connect()) for _ in range(clients)]
+        for calls in itertools.islice(itertools.cycle(connected), watchers):
             stack.callback(asyncio.create_task(consume(await calls.watch(KEYS[0]))).cancel)
         done = after(seconds)
         while not delays or not done():

@@ -110,7 +110,8 @@ def _goals() -> list[Goal]:
     writes, reads = driven(workloads.writes_per_s, "/s"), driven(workloads.reads_per_s, "/s")
     follower_writes = driven(workloads.writes_per_s, "/s", on_follower=True)
     latency, threads = driven(workloads.write_latency_ms, "ms"), partial(Figure, measure=_threads, unit="/s")
-    locks, watch = driven(workloads.lock_handoffs_per_s, "/s"), driven(workloads.watch_delay_ms, "ms")
+    locks = driven(workloads.lock_handoffs_per_s, "/s")
+    one_client, many_clients = (driven(partial(workloads.watch_delay_ms, clients=count), "ms") for count in (1, 100))
     return [
         Goal("put", "`Client`, 1,000 in flight", writes(client), writes(Nats), 3),
         Goal("put", "the leader's `Peer`, 1,000 in flight", writes(peer), writes(Nats), 3),
@@ -126,7 +127,8 @@ def _goals() -> list[Goal]:
         Goal("dict", "a command on a plain dict of 1,000 dataclasses", cpu_time(transactions.dict_command_ms)),
         Goal("scan", "a command that reads 100,000 mutable table items", cpu_time(transactions.table_scan_ms)),
         Goal("locks", "handoffs among 8 clients", locks(client), locks(Etcd), 1),
-        Goal("watch", "from a write to the last of 100 watchers", watch(client), watch(Etcd), 1),
+        Goal("watch", "from a write to 100 watchers on one client", one_client(client), one_client(Etcd), 1),
+        Goal("watch", "from a write to 100 watchers on 100 clients", many_clients(client), many_clients(Etcd), 1),
         # The log must not get slower than it was when these goals were set.
         Goal("log", "raw updates, 1,000 in flight", writes(log), writes(Nats), 7.9),
         Goal("log", "one raw update", latency(log), latency(Nats), 1),
