@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -47,6 +47,7 @@ class Row(NamedTuple):
 
 _ROWS = {
     "slowest": Row("slowest call under load", "{:,.0f} ms", max, at_most=250),
+    "small_slowest": Row(f"slowest call with {_SMALL_KEYS:,} keys", "{:,.0f} ms", max),
     "elections": Row("elections since the start", "{:.0f}", sum, at_most=0),
     "rate": Row("writes", "{:,.0f}/s", median),
     "small_rate": Row(f"writes with {_SMALL_KEYS:,} keys", "{:,.0f}/s", median),
@@ -158,9 +159,9 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
         with worker(_fill, cluster.urls, count) as filler:
             filler.receive(_TIMEOUT_S + count / 1000)
 
-    def small_rate() -> float:
+    def load_small() -> Any:
         with worker(_load, small.urls, _SMALL_KEYS, seconds * _SMALL_SHARE, in_flight) as load:
-            return float(load.receive(seconds + _TIMEOUT_S)[0])
+            return load.receive(seconds + _TIMEOUT_S)
 
     figures: dict[str, float] = {}
     with Embedded(_run_peer).running(directory) as small, Embedded(_run_peer).running(directory) as large:
@@ -169,7 +170,7 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
         fill(large, keys)
         progress(f"wrote {keys:,} keys in {time.perf_counter() - started:.0f} s")
         fill(small, _SMALL_KEYS)
-        rate_before = small_rate()
+        before = load_small()
         snapshots = [{_newest_snapshot(member)} for member in members]
         with (
             worker(_observe, members[0].peers, keys, seconds / 3) as observer,
@@ -184,7 +185,8 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
             figures["join"] = observer.receive()
         figures["elections"] = _term(large) - term
         figures["snapshots"] = min(map(len, snapshots)) - 1
-        figures["small_rate"] = (rate_before + small_rate()) / 2
+        rates, slowest = zip(before, load_small(), strict=True)
+        figures["small_rate"], figures["small_slowest"] = median(rates), max(slowest)
         figures["ratio"] = figures["rate"] / figures["small_rate"]
         figures["prefix"] = large.servers[0].request(1000)
         figures["memory"] = max(resident_kib(server.pid, peak=True) for server in large.servers) / 1024
