@@ -85,7 +85,7 @@ def test_snapshot_resumes_at_every_cursor() -> None:
     while part := next(store.parts(loader.cursor), None):
         loader.feed(part)
         count += 1
-    assert count == 10
+    assert count == 8
     assert contents(loader.finish()) == contents(store)
 
 

@@ -40,8 +40,8 @@ Write: TypeAlias = tuple[str, bytes | None, bytes | Splice | bool | None]
 
 #: The head of a record contains lengths, which change with any insertion.
 _HEAD_SIZE: Final = 32
-#: Approximate size of a part of a snapshot, in bytes.
-_PART_SIZE: Final = 128 * 1024
+#: Approximate size of a part of a snapshot, in bytes. It just fits into one write of a `Compactor`.
+_PART_SIZE: Final = 255 * 1024
 #: In a snapshot, this and the name of an ordered space name the keys by sequence number.
 _ORDER: Final = "#order."
 _MASK: Final = 2**32 - 1
@@ -193,21 +193,26 @@ class Store(NamedTuple):
         Yields:
             MessagePack values. A snapshot file has `SNAPSHOT_MAGIC` before them.
         """
+        packer = msgpack.Packer()
         if after is None:
             spaces = {name: (space.order is not None, *space[2:]) for name, space in self.spaces.items()}
-            yield msgpack.packb((spaces, *self[1:]))
+            yield packer.pack((spaces, *self[1:]))
         trees = {name: space.records for name, space in self.spaces.items()}
         trees |= {_ORDER + name: space.order for name, space in self.spaces.items() if space.order}
         first_name, last_key = after or ("", b"")
         for name in sorted(name for name in trees if name >= first_name):
-            data = bytearray()
-            for leaf in tree.leaves(trees[name], last_key + b"\0" if name == first_name else None):
-                data += leaf
-                if len(data) >= _PART_SIZE:
-                    yield msgpack.packb((name, data, crc32(data)))
-                    data.clear()
-            if data:
-                yield msgpack.packb((name, data, crc32(data)))
+            leaves = tree.leaves(trees[name], last_key + b"\0" if name == first_name else None)
+            while data := _take_part(leaves):
+                yield packer.pack((name, data, crc32(data)))
+
+
+def _take_part(leaves: Iterator[bytes]) -> bytes:
+    taken, size = [], 0
+    for leaf in leaves:
+        taken.append(leaf)
+        if (size := size + len(leaf)) >= _PART_SIZE:
+            break
+    return b"".join(taken)
 
 
 def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
