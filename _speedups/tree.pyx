@@ -7,7 +7,10 @@ Import it through `zmqraft.replicated.store.tree`.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.object cimport PyObject
 from cpython.tuple cimport PyTuple_New
+from libc.stdint cimport uint64_t
 from libc.string cimport memcmp, memcpy
+
+import zlib
 
 cdef extern from *:
     """
@@ -29,6 +32,8 @@ cdef enum:
     _FANOUT = 32
     _LEAF_SIZE = 479
     _LONG = 255
+
+cdef object crc32 = zlib.crc32
 
 
 cdef struct _Field:
@@ -108,6 +113,21 @@ def cut(bytes data not None):
     if data:
         nodes.append(data[low:])
     return keys, nodes
+
+
+def summarize(bytes data not None):
+    """Return the number of packed items, and the sum of ``crc32(key + value)`` over them."""
+    cdef _Item item
+    cdef uint64_t count = 0, total = 0
+    cdef bytes joined
+    item.high = 0
+    while _next(data, &item):
+        joined = PyBytes_FromStringAndSize(NULL, item.key.size + item.value.size)
+        memcpy(PyBytes_AS_STRING(joined), item.key.data, item.key.size)
+        memcpy(PyBytes_AS_STRING(joined) + item.key.size, item.value.data, item.value.size)
+        total += <uint64_t> crc32(joined)
+        count += 1
+    return count, total
 
 
 cdef inline _Field _field(bytes data) noexcept:

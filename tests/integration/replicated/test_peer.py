@@ -307,6 +307,15 @@ def test_restart_begins_at_deferred_snapshot(
     assert (single.raft("a").compact().result(WAIT_TIMEOUT_S) == index) == (damage == "none")
 
 
+def test_log_files_are_limited_by_size(single: Cluster, tmp_path: Path) -> None:
+    peer, shop = single.start()
+    for key in "abcde":
+        peer.apply(shop.settings.put, key, bytes(7 * 2**20))
+    assert len([*tmp_path.rglob("*.rlog")]) == 2
+    _, shop = single.start()
+    assert [*shop.settings] == [*"abcde"]
+
+
 def test_timer_fires_on_next_leader(cluster: Cluster) -> None:
     HOOKS["later"] = lambda shop: shop.call_later(0.3, shop.add)
     peer, shop = cluster.start()

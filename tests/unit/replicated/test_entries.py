@@ -96,6 +96,30 @@ def test_rejects_truncated_snapshot() -> None:
         loader.finish()
 
 
+@pytest.mark.parametrize(
+    ("name", "message"), [("a", "records of a"), ("#order.a", "order of a"), ("#order.b", "order of b")]
+)
+def test_rejects_snapshot_with_wrong_items(name: str, message: str) -> None:
+    """The checksum of a part cannot detect damage that was done in the memory of its writer."""
+    store, loader = large_store(), SnapshotLoader()
+    a, b = store.spaces["a"], store.spaces["b"]
+    damaged = {
+        "a": {"a": a._replace(records=a.write(b"1", b"other").records)},
+        "#order.a": {"a": a._replace(order=a.write(b"1", None).order)},
+        "#order.b": {"b": b._replace(order=a.order)},
+    }[name]
+    header, (_, *parts) = next(store.parts()), store._replace(spaces=store.spaces | damaged).parts()
+    loader.feed(b"".join([header, *parts]))
+    with pytest.raises(CorruptionError, match=message):
+        loader.finish()
+
+
+def test_rejects_snapshot_with_damaged_order() -> None:
+    data = b"".join(large_store().parts())
+    with pytest.raises(CorruptionError, match=r"a part of #order\.a"):
+        SnapshotLoader().feed(data.replace(b"\x06" + bytes(6) + b"\x017", b"\x06" + bytes(6) + b"\x018"))
+
+
 def test_replica_skips_known_entries_and_waits_at_a_gap() -> None:
     first, (one,) = entry(NO_DATA, ("s", b"k", b"1"))
     second, (two,) = entry(first, ("s", b"k", b"2"))

@@ -211,6 +211,7 @@ def test_builds_make_same_nodes(build: str, seed: int) -> None:
         roots = [module.put(root, key, value)[0] for module, root in zip(modules, roots, strict=True)]
     data = b"".join(_tree.leaves(roots[0]))
     assert modules[0].cut(data) == modules[1].cut(data)
+    assert modules[0].summarize(data) == modules[1].summarize(data)
     for key in reversed(keys):
         assert roots[0] == roots[1]
         roots = [module.delete(root, key)[0] for module, root in zip(modules, roots, strict=True)]

@@ -17,6 +17,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any, Final, TypeAlias
+from zlib import crc32
 
 _Inner: TypeAlias = tuple[tuple[bytes, ...], tuple[Any, ...]]
 #: The root node.
@@ -76,6 +77,12 @@ def cut(data: bytes) -> tuple[list[bytes], list[bytes]]:
             keys.append(key)
             offsets.append(low)
     return keys, [data[low:high] for low, high in pairwise([*offsets, len(data)])]
+
+
+def summarize(data: bytes) -> tuple[int, int]:
+    """Return the number of packed items, and the sum of ``crc32(key + value)`` over them."""
+    checksums = [crc32(key + value) for _, _, key, value in _scan(data)]
+    return len(checksums), sum(checksums)
 
 
 def build(keys: Sequence[bytes], nodes: Sequence[Tree]) -> Tree:

@@ -242,17 +242,13 @@ class _LoadedTree:
         self._keys: list[bytes] = []
         self._leaves: list[bytes] = []
 
-    def add(self, data: bytes, *, has_records: bool) -> bytes:
+    def add(self, data: bytes) -> bytes:
         """Add packed items, and return the last key."""
         keys, leaves = tree.cut(data)
         self._keys += keys
         self._leaves += leaves
-        if has_records:
-            checksums = [crc32(record, crc32(key)) for key, record in tree.items(data)]
-            self.length += len(checksums)
-            self.checksum += sum(checksums)
-        else:
-            self.length += sum(1 for _ in tree.items(data))
+        length, checksum = tree.summarize(data)
+        self.length, self.checksum = self.length + length, self.checksum + checksum
         return next(tree.items(leaves[-1], reverse=True))[0]
 
     def build(self) -> tree.Tree:
@@ -281,7 +277,7 @@ class SnapshotLoader:
                 name, data, checksum = part
                 if crc32(data) != checksum:
                     raise ValueError(f"a part of {name} does not match its checksum")
-                self.cursor = (name, self._trees[name].add(data, has_records=not name.startswith(_ORDER)))
+                self.cursor = (name, self._trees[name].add(data))
         except (ValueError, TypeError, AttributeError, LookupError, msgpack.UnpackException) as error:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 

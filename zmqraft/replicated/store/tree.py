@@ -10,8 +10,8 @@ from zmqraft._accel import EXTENSIONS
 from zmqraft.replicated.store._tree import EMPTY, Tree, build
 
 if TYPE_CHECKING or not EXTENSIONS:
-    from zmqraft.replicated.store._tree import cut, delete, get, items, leaves, put
+    from zmqraft.replicated.store._tree import cut, delete, get, items, leaves, put, summarize
 else:
-    from zmqraft._speedups.tree import cut, delete, get, items, leaves, put
+    from zmqraft._speedups.tree import cut, delete, get, items, leaves, put, summarize
 
-__all__ = ["EMPTY", "Tree", "build", "cut", "delete", "get", "items", "leaves", "put"]
+__all__ = ["EMPTY", "Tree", "build", "cut", "delete", "get", "items", "leaves", "put", "summarize"]
