@@ -33,6 +33,7 @@ root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "docs/*.rst", "tests/README.md"]
 exclude_patterns = [".*", "build", "dist", "site", "node_modules"]
 myst_heading_anchors = 4
+linkcheck_ignore = [r"http://127\."]
 default_role = "py:obj"
 autodoc_default_options = {"inherited-members": "object, tuple, int, str, Enum, IntEnum, StrEnum"}
 autodoc_member_order = "bysource"

@@ -12,7 +12,7 @@ import zmqraft
 
 ROOT = Path(__file__).parents[2]
 
-pytest.importorskip("furo", reason="the site needs the `docs` extra")
+pytest.importorskip("sphinx_copybutton", reason="the site needs the `docs` extra")
 
 
 def test_reference(tmp_path: Path) -> None:
