@@ -6,11 +6,11 @@ Import it through `zmqraft.replicated.store.kernel`.
 
 cimport cython
 from cpython.bytes cimport PyBytes_AsString, PyBytes_FromStringAndSize
-from cpython.long cimport PyLong_FromVoidPtr
+from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromVoidPtr
 from cpython.object cimport PyObject_GenericSetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 import zlib
@@ -21,14 +21,18 @@ from zmqraft.errors import DecodeError
 cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void *context)
 
-# Keep in sync with _kernel.py and records.py.
+# Keep in sync with _kernel.py, keys.py and records.py.
 cdef enum:
+    STR_KEY = 3
+    INT_KEY = 5
+    SIMPLE_LENGTH_MAX = 1024
     NUMBER_SIZE = 6
     SIZE_MAX_BYTES = 8 * 1024 * 1024
     SPLICE_SIZE_MIN = 512
     # Compiled code never releases the GIL by itself, so a loop runs Python code after this many items.
     CHUNK = 256
 
+cdef bytes TABLE = b"\xc1table"
 cdef bytes NESTED = b"\xc1object"
 cdef bytes UNWRITTEN = b""
 cdef object crc32 = zlib.crc32
@@ -45,6 +49,37 @@ def read_record(space, bytes key not None):
 def write_record(space, bytes key not None, bytes data, revision):
     """Return the space with a record replaced, or deleted if ``data`` is None."""
     return write(space, key, data, revision)
+
+
+def simple_key(key):
+    """Return the encoding of a short str or a 64-bit int, as `encode_key` does. For any other key, return None."""
+    cdef Py_ssize_t size = 0
+    cdef int overflow = 0
+    cdef int64_t number
+    cdef uint64_t magnitude
+    cdef const char *text
+    cdef char[10] digits
+    cdef bytes data
+    if type(key) is str and len(<str> key) <= SIMPLE_LENGTH_MAX:
+        try:
+            text = PyUnicode_AsUTF8AndSize(key, &size)
+        except UnicodeEncodeError:
+            return bytes([STR_KEY]) + key.encode("utf-8", "surrogatepass")
+        data = PyBytes_FromStringAndSize(NULL, 1 + size)
+        PyBytes_AsString(data)[0] = STR_KEY
+        memcpy(PyBytes_AsString(data) + 1, text, size)
+        return data
+    if type(key) is not int:
+        return None
+    number = PyLong_AsLongLongAndOverflow(key, &overflow)
+    if overflow:
+        return None
+    magnitude = ~number if number < 0 else number
+    while magnitude:
+        size, magnitude = size + 1, magnitude >> 8
+    digits[0] = INT_KEY
+    pack_head(&digits[1], 0x7F - size if number < 0 else 0x80 + size, number, size)
+    return PyBytes_FromStringAndSize(digits, 2 + size)
 
 
 cdef inline tuple fields_of(space):
@@ -222,8 +257,26 @@ cdef class TransactionBase:
         self.is_open = True
         self.drafts, self._loaded = {}, {}
 
-    def _enter(self):
-        self.thread_id = PyThread_get_thread_ident()
+    def run(self, function, args=()):
+        """Call ``function(self, *args)``, and add its changes to ``writes``. After an exception, discard all of it."""
+        cdef dict placed = {}
+        running = self._running
+        running.source, self.thread_id = self, PyThread_get_thread_ident()
+        try:
+            result = function(self, *args)
+            for path, draft in self.drafts.items():
+                for name, value in PyObject_GenericGetDict(draft, NULL).items():
+                    if self.is_upgrade or not self.write_loaded(path, name, value, placed):
+                        self._write_attribute(path, name, value, placed)
+            self.scope.finish()
+            return result
+        finally:
+            running.source, self.is_open = None, False
+
+    def invoke(self, path, method, arguments):
+        """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
+        result = method(self.draft(path), **self.scope.decode(arguments))
+        return result if result is None or type(result) is int else self._as_result(result)
 
     def close(self):
         """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
@@ -252,11 +305,17 @@ cdef class TransactionBase:
 
     def load(self, instance, path, name):
         """Read an attribute into a draft, and return it. Raises AttributeError."""
+        cdef Items items
         self.check(path)
         cdef bytes key = (<str> name).encode() if type(name) is str else name.encode()
         full_path, space = f"{path}.{name}", self.spaces.get(path)
         cdef bytes data = None if space is None else read(space, key)
-        if data is None or is_marker(data):
+        if data == TABLE and (space := self.spaces.get(full_path)) is not None:
+            items = Items.__new__(Items)
+            items.stored, items.owner, items.path, items.is_private = space, self, full_path, True
+            value = new_object(self._table_class)
+            value._items = items
+        elif data is None or is_marker(data):
             value = self._load_marked(instance, path, name, data)
         else:
             value = self.decode(full_path, None, data)
@@ -299,13 +358,6 @@ cdef class TransactionBase:
         if len(data) > SIZE_MAX_BYTES:
             self._raise_unstorable(len(data), path, key)
         return data
-
-    def _write_drafts(self):
-        cdef dict placed = {}
-        for path, draft in self.drafts.items():
-            for name, value in PyObject_GenericGetDict(draft, NULL).items():
-                if self.is_upgrade or not self.write_loaded(path, name, value, placed):
-                    self._write_attribute(path, name, value, placed)
 
     @cython.final
     cdef bint write_loaded(self, path, name, value, dict placed) except -1:

@@ -129,7 +129,7 @@ OBJECTS = (
     Mutant(
         "objects: a timer stays after it has fired",
         "",
-        changed(executor, "_invoke", "transaction.cancel_timer(timer_id)", "pass"),
+        changed(executor, "_fire", "transaction.cancel_timer(timer_id)", "pass"),
     ),
     # User code can only fail its own call.
     Mutant(

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from support.builds import BUILDS, build_module
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import Context
@@ -28,6 +29,17 @@ def test_builds_write_the_same_spaces(empty: Any, writes: list[tuple[bytes, byte
         spaces = [each.write_record(space, key, data, revision) for each, space in zip(KERNELS, spaces, strict=True)]
         assert (type(spaces[-1]), spaces[-1]) == (type(empty), spaces[0])
         assert {each.read_record(spaces[0], key) for each in KERNELS} == {data}
+
+
+@given(st.text() | st.integers(0, 2**63 - 1) | st.integers(0, 62).map(lambda bits: 1 << bits))
+def test_simple_key_is_encoded_as_usual(key: str | int) -> None:
+    for each in (key, key + "\ud800" if isinstance(key, str) else -key, ~key if isinstance(key, int) else ""):
+        assert {kernel.simple_key(each) for kernel in KERNELS} == {encode_key(each)}
+
+
+@pytest.mark.parametrize("key", [2**63, -(2**63) - 1, True, "x" * 1025, b"", None], ids=lambda key: type(key).__name__)
+def test_other_keys_are_not_simple(key: object) -> None:
+    assert {kernel.simple_key(key) for kernel in KERNELS} == {None}
 
 
 @pytest.mark.parametrize("build", BUILDS)

@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -39,7 +40,6 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
-from zmqraft.replicated.store.collections import as_result
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
@@ -119,10 +119,9 @@ def missing_method(services: Services, name: str, kind: str) -> str:
     return f"the code of the leader, {services.peer_id}, has no {lacking}"
 
 
-def _invoke(transaction: Transaction, target: Target, arguments: bytes, timer_id: int | None) -> Any:
-    if timer_id is not None:
-        transaction.cancel_timer(timer_id)
-    return as_result(target.function(transaction.draft(target.path), **transaction.scope.decode(arguments)))
+def _fire(timer_id: int, transaction: Transaction, *args: Any) -> Any:
+    transaction.cancel_timer(timer_id)
+    return transaction.invoke(*args)
 
 
 class Executor:
@@ -320,9 +319,10 @@ class Executor:
             return obstacle
         assert target is not None
         transaction = Transaction(target.definition, self._spaces, context, self._revision + 1)
+        function = Transaction.invoke if timer_id is None else partial(_fire, timer_id)
+        args = (target.path, target.function, arguments)
         is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
-        args = (target, arguments, timer_id)
-        outcome = yield from services.invoker.transact(name, transaction, _invoke, args, is_suspect=is_suspect)
+        outcome = yield from services.invoker.transact(name, transaction, function, args, is_suspect=is_suspect)
         if outcome.error is None:
             self._commit(transaction, outcome.record)
         elif outcome.is_aborted and timer_id is not None and not is_suspect:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self, TypeVar
 from zlib import crc32
@@ -10,8 +11,10 @@ import msgpack
 
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.objects import Replicated, attributes_of, bind
+from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 
+_T = TypeVar("_T")
 #: A `Space`. Its module depends on this one.
 _Space = TypeVar("_Space", bound=tuple[Any, ...])
 
@@ -25,6 +28,7 @@ SPLICE_SIZE_MIN: Final = 512
 _MARKER: Final = b"\xc1"
 #: Stands for the record of a new item until the transaction ends and encodes it.
 _UNWRITTEN: Final = b""
+_SIMPLE_LENGTH_MAX: Final = 1024
 _MASK: Final = 2**32 - 1
 
 
@@ -56,6 +60,12 @@ def write_record(space: _Space, key: bytes, data: bytes | None, revision: int) -
         length, size, checksum = length - 1, size - len(key) - len(old), checksum - crc32(old, seed)
     # The constructor of a NamedTuple would take as long as the rest of this function.
     return tuple.__new__(type(space), (records, order, next_number, length, size, checksum & _MASK, revision))
+
+
+def simple_key(key: object) -> bytes | None:
+    """Return the encoding of a short str or a 64-bit int, as `encode_key` does. For any other key, return None."""
+    is_simple = len(key) <= _SIMPLE_LENGTH_MAX if type(key) is str else type(key) is int and -(2**63) <= key < 2**63
+    return encode_key(key) if is_simple else None
 
 
 class Owner(Protocol):
@@ -148,6 +158,7 @@ class TransactionBase:
 
         def put(self, name: str, key: bytes, data: bytes | None) -> None: ...
         def _load_marked(self, instance: Replicated, path: str, name: str, marker: bytes | None) -> Any: ...
+        def _as_result(self, value: Any) -> Any: ...
         def _convert(self, value: Any, path: str, key: bytes) -> Any: ...
         def _write_attribute(self, path: str, name: str, value: Any, placed: dict[int, str]) -> None: ...
         def _raise_closed(self, path: str) -> NoReturn: ...
@@ -168,8 +179,24 @@ class TransactionBase:
         self._loaded: dict[tuple[str, str], tuple[str, bytes, Any]] = {}
         self._thread_id = self._timer_count = 0
 
-    def _enter(self) -> None:
-        self._thread_id = get_ident()
+    def run(self, function: Callable[..., _T], args: tuple[Any, ...] = ()) -> _T:
+        """Call ``function(self, *args)``, and add its changes to ``writes``. After an exception, discard all of it."""
+        running.source, self._thread_id = self, get_ident()  # type: ignore[assignment]
+        try:
+            result = function(self, *args)
+            # The compiled version handles the common cases of `_write_attribute` itself.
+            placed: dict[int, str] = {}
+            for path, draft in self.drafts.items():
+                for name, value in attributes_of(draft).items():
+                    self._write_attribute(path, name, value, placed)
+            self.scope.finish()
+            return result
+        finally:
+            running.source, self.is_open = None, False
+
+    def invoke(self, path: str, method: Callable[..., Any], arguments: bytes) -> Any:
+        """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
+        return self._as_result(method(self.draft(path), **self.scope.decode(arguments)))
 
     def close(self) -> None:
         """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
@@ -225,13 +252,6 @@ class TransactionBase:
         if len(data) > SIZE_MAX:
             self._raise_unstorable(len(data), path, key)
         return data
-
-    def _write_drafts(self) -> None:
-        # The compiled version handles the common cases of `_write_attribute` itself.
-        placed: dict[int, str] = {}
-        for path, draft in self.drafts.items():
-            for name, value in attributes_of(draft).items():
-                self._write_attribute(path, name, value, placed)
 
     def _write_changes(self, items: Items) -> None:
         for key in items._deleted:

@@ -19,7 +19,7 @@ from collections.abc import (
 )
 from typing import Any, Final, Self, TypeVar, overload
 
-from zmqraft.replicated.store.kernel import Items
+from zmqraft.replicated.store.kernel import Items, simple_key
 from zmqraft.replicated.store.keys import decode_key, encode_key, key_range, lookup_key, prefix_range
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
@@ -46,6 +46,10 @@ def _range(items: Items, start: bytes | None, stop: bytes | None, reverse: bool)
     for key, data in space.items(start, stop, reverse=reverse):
         if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
             yield decode_key(key), value
+
+
+def _position_key(position: int) -> bytes:
+    return simple_key(position) or encode_key(position)
 
 
 def _clear(items: Items) -> None:
@@ -112,18 +116,19 @@ class Table(MutableMapping[_K, _V]):
         return len(self._items)
 
     def __contains__(self, key: object) -> bool:
-        return (encoded := lookup_key(key)) is not None and encoded in self._items
+        return (encoded := simple_key(key) or lookup_key(key)) is not None and encoded in self._items
 
     def __getitem__(self, key: _K) -> _V:
-        if (encoded := lookup_key(key)) is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
+        encoded = simple_key(key) or lookup_key(key)
+        if encoded is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
             raise KeyError(key)
         return value  # type: ignore[no-any-return]
 
     def __setitem__(self, key: _K, value: _V) -> None:
-        self._items.set(encode_key(key), value)
+        self._items.set(simple_key(key) or encode_key(key), value)
 
     def __delitem__(self, key: _K) -> None:
-        if (encoded := lookup_key(key)) is None or not self._items.delete(encoded):
+        if (encoded := simple_key(key) or lookup_key(key)) is None or not self._items.delete(encoded):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
@@ -154,7 +159,8 @@ class Table(MutableMapping[_K, _V]):
     def get(self, key: _K, default: _V | _T) -> _V | _T: ...
     def get(self, key: _K, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        return default if (encoded := lookup_key(key)) is None else self._items.get(encoded, default)
+        encoded = simple_key(key) or lookup_key(key)
+        return default if encoded is None else self._items.get(encoded, default)
 
     def keys(self) -> _Keys[_K]:
         """Return a view of the keys, in insertion order."""
@@ -236,7 +242,7 @@ class Queue(MutableSequence[_V]):
     def _key(self, index: int) -> bytes:
         if not -len(self) <= (index := operator.index(index)) < len(self):
             raise IndexError("the queue is empty" if not self else "queue index out of range")
-        return encode_key(self._first + index % len(self))
+        return _position_key(self._first + index % len(self))
 
     @overload
     def __getitem__(self, index: int) -> _V: ...
@@ -277,11 +283,11 @@ class Queue(MutableSequence[_V]):
 
     def append(self, value: _V) -> None:
         """Add an item at the right end."""
-        self._items.set(encode_key(self._first + len(self)), value)
+        self._items.set(_position_key(self._first + len(self)), value)
 
     def appendleft(self, value: _V) -> None:
         """Add an item at the left end."""
-        self._items.set(encode_key(self._first - 1), value)
+        self._items.set(_position_key(self._first - 1), value)
         self._first -= 1
 
     def extendleft(self, values: Iterable[_V]) -> None:

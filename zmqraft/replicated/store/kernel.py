@@ -8,8 +8,17 @@ from zmqraft._accel import EXTENSIONS
 from zmqraft.replicated.store._kernel import NUMBER_SIZE, SIZE_MAX, SPLICE_SIZE_MIN
 
 if TYPE_CHECKING or not EXTENSIONS:
-    from zmqraft.replicated.store._kernel import Items, TransactionBase, read_record, write_record
+    from zmqraft.replicated.store._kernel import Items, TransactionBase, read_record, simple_key, write_record
 else:
-    from zmqraft._speedups.kernel import Items, TransactionBase, read_record, write_record
+    from zmqraft._speedups.kernel import Items, TransactionBase, read_record, simple_key, write_record
 
-__all__ = ["NUMBER_SIZE", "SIZE_MAX", "SPLICE_SIZE_MIN", "Items", "TransactionBase", "read_record", "write_record"]
+__all__ = [
+    "NUMBER_SIZE",
+    "SIZE_MAX",
+    "SPLICE_SIZE_MIN",
+    "Items",
+    "TransactionBase",
+    "read_record",
+    "simple_key",
+    "write_record",
+]

@@ -116,8 +116,6 @@ def lookup_key(key: object) -> bytes | None:
     Raises:
         TypeError: The key is unhashable.
     """
-    if type(key) is str and len(key) < KEY_BYTES_MAX // 4:
-        return _STR + key.encode("utf-8", "surrogatepass")
     try:
         return encode_key(key)
     except (TypeError, ValueError):

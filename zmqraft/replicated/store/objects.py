@@ -153,6 +153,8 @@ class Replicated(_HasDict):
     _zmqraft_path: str
     _zmqraft_source: Source | None
     _zmqraft_version = 1
+    #: The names of the class's attributes. For all others, `hasattr` would create an exception.
+    _zmqraft_names: frozenset[str] = frozenset()
 
     if TYPE_CHECKING:
         version: int = 1
@@ -169,6 +171,7 @@ class Replicated(_HasDict):
         for base in cls.__mro__:
             for name, value in vars(base).items() if base not in Replicated.__mro__ else ():
                 _check_class_attribute(f"{base.__name__}.{name}", name, value)
+        cls._zmqraft_names = frozenset(dir(cls))
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         """Create a plain object."""
@@ -179,7 +182,7 @@ class Replicated(_HasDict):
 
         def __getattr__(self, name):
             source = self._zmqraft_source
-            if source is None or hasattr(type(self), name):
+            if source is None or name in type(self)._zmqraft_names:
                 # Raises the original error, which may come from inside a property.
                 return object.__getattribute__(self, name)
             return source.load(self, self._zmqraft_path, name)

@@ -10,18 +10,16 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
-from zmqraft.replicated.store.collections import Queue, Table, attach, items_of, keys_of
+from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, items_of, keys_of
 from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
 from zmqraft.replicated.store.objects import Replicated, attributes_of, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, WriteSet, splice
 from zmqraft.replicated.store.schema import Definition, stored_version
-
-_T = TypeVar("_T")
 
 COLLECTIONS: Final[dict[bytes, Any]] = {TABLE: Table, QUEUE: Queue}
 #: A timer id consists of the revision and a counter with this many bits.
@@ -65,18 +63,9 @@ class Transaction(TransactionBase, WriteSet):
 
     context: Context
     definition: Definition
-
-    def run(self, function: Callable[..., _T], args: tuple[Any, ...] = ()) -> _T:
-        """Call ``function(self, *args)``, and add its changes to ``writes``. After an exception, discard all of it."""
-        running.source = self
-        try:
-            self._enter()
-            result = function(self, *args)
-            self._write_drafts()
-            self.scope.finish()
-            return result
-        finally:
-            running.source, self.is_open = None, False
+    # The compiled base class cannot import these.
+    _running, _table_class = running, Table
+    _as_result = staticmethod(as_result)
 
     def largest_attribute(self) -> tuple[int, str]:
         """Return the size in bytes and the path of the largest plain attribute that was read."""
