@@ -135,7 +135,7 @@ OBJECTS = (
     Mutant(
         "objects: a failed command keeps its writes",
         "",
-        changed(Executor, "_run_command", "outcome.error is None", "True"),
+        both(*(changed(Executor, name, "outcome.error is None", "True") for name in ("_run_batch", "_run_command"))),
     ),
     Mutant(
         "objects: an endless command is never aborted",

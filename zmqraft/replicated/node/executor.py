@@ -160,8 +160,8 @@ class Executor:
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[Iterator[migration.Step], migration.Step]] = {}
         self._ages: dict[str, Age] = {}
-        # The objects whose commands can run without further checks.
-        self._ready: set[str] = set()
+        # By name: the commands that certainly have no `_obstacle`.
+        self._ready: dict[str, Target] = {}
         self._reviewed_members: Sequence[str] | None = None
         self._reported_timers: set[str] = set()
         # By command: until when its timers get a short time limit.
@@ -282,14 +282,20 @@ class Executor:
         results: list[bytes] = []
         now = self._services.now
         deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
-        context = self._context(caller)
+        context, transact, invoke = self._context(caller), self._services.invoker.transact, Transaction.invoke
         for name, key, arguments in batch.calls:
             if results and (self._size >= capacity or now() >= deadline):
                 break
-            if key is None and name != DROP:
-                result = (yield from self._run_command(name, arguments, context, None)).result
-            else:
+            if key is not None or (target := self._ready.get(name)) is None:
                 result = yield from self._call(name, key, arguments, caller)
+            else:
+                # The fast path of `_call`.
+                definition, path, method = target
+                transaction = Transaction(definition, self._spaces, context, self._revision + 1)
+                outcome = yield from transact(name, transaction, invoke, (path, method, arguments))
+                if outcome.error is None:
+                    self._commit(transaction, outcome.record)
+                result = outcome.result
             results.append(result)
             capacity -= len(result)
         return results + [SKIPPED] * (len(batch.calls) - len(results))
@@ -304,21 +310,20 @@ class Executor:
                 return result
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
-        outcome = yield from self._run_command(name, arguments, self._context(caller), None)
+        outcome = yield from self._run_command(name, arguments, caller, None)
         if key is not None and outcome.error is None:
             writes = WriteSet(self._spaces)
             sessions.remember(writes, key, name, arguments, outcome.result, self._time_us)
             self._keep(writes)
         return outcome.result
 
-    def _run_command(self, name: str, arguments: bytes, context: Context, timer_id: int | None) -> Steps[Outcome]:
+    def _run_command(self, name: str, arguments: bytes, caller: Caller, timer_id: int | None) -> Steps[Outcome]:
         services = self._services
         target = services.catalog.commands.get(name)
-        is_ready = target is not None and target.definition.name in self._ready
-        if not is_ready and (obstacle := self._obstacle(name, target)) is not None:
+        if name not in self._ready and (obstacle := self._obstacle(name, target)) is not None:
             return obstacle
         assert target is not None
-        transaction = Transaction(target.definition, self._spaces, context, self._revision + 1)
+        transaction = Transaction(target.definition, self._spaces, self._context(caller), self._revision + 1)
         function = Transaction.invoke if timer_id is None else partial(_fire, timer_id)
         args = (target.path, target.function, arguments)
         is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
@@ -383,7 +388,7 @@ class Executor:
         for count, timer_id in enumerate(timers.due_ids(schedule, self._time_us), 1):
             # An earlier timer of this round may have cancelled it.
             if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
-                outcome = yield from self._run_command(timer.name, timer.arguments, self._context(_CLUSTER), timer_id)
+                outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
                 if outcome.error is not None:
                     self._retry_timer(timer_id, timer, outcome)
             if count >= _CHUNK or self._size >= capacity or now() >= deadline:
@@ -433,4 +438,8 @@ class Executor:
             self._migrations.pop(name, None)
         else:
             self._migrations[name] = (steps, step)
-        self._ready = {root for root, age in self._ages.items() if age is Age.SAME and root not in self._migrations}
+        if self._ages[name] is Age.SAME and step is None:
+            commands = self._services.catalog.commands
+            self._ready |= {key: target for key, target in commands.items() if target.definition is definition}
+        else:
+            self._ready = {key: target for key, target in self._ready.items() if target.definition is not definition}
