@@ -52,7 +52,7 @@ def pack(value, registry, seen, unknown):
 
 
 def unpack(data, registry, adapt, is_frozen, instances):
-    """Decode a value, and add the instances in it to ``instances``.
+    """Decode a value, and add at least its instances with fields to ``instances``.
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
@@ -102,6 +102,17 @@ cdef class ScopeBase:
         self._changes.append((old, value))
         return new
 
+    def claim(self, container):
+        """Count a container as encoded, because its items are stored separately. Return False if it already was."""
+        return add_new(self._seen, container)
+
+
+cdef inline bint add_new(dict seen, value) except -1:
+    cdef Py_ssize_t count = len(seen)
+    # The low bits of an address are 0, so whole addresses would collide.
+    seen[<size_t> <void *> value >> 4] = value
+    return len(seen) != count
+
 
 @cython.final
 @cython.internal
@@ -113,6 +124,8 @@ cdef class _Plan:
     cdef tuple names
     cdef dict members
     cdef bint is_mutable, is_datetime
+    # Whether reading a field is the same as looking it up in the instance's dict.
+    cdef bint is_direct
 
 
 @cython.final
@@ -137,6 +150,10 @@ cdef _Plans plans_of(registry):
                 plan.kind, plan.cls, plan.header = kind, kind.cls, kind.header.encode("utf-8", "surrogatepass")
                 plan.names, plan.members = kind.plain_names, dict(kind.members) or None
                 plan.is_mutable, plan.is_datetime = kind.is_mutable, kind.cls is datetime
+                plan.is_direct = plan.names is not None and kind.cls.__getattribute__ is object.__getattribute__
+                for base in kind.cls.__mro__:
+                    for name in plan.names or ():
+                        plan.is_direct &= not hasattr(type(vars(base).get(name)), "__get__")
         registry.compiled = plans
     return plans
 
@@ -174,7 +191,7 @@ cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen
     return value
 
 
-cdef inline void put_digits(char *text, int end, long number) noexcept:
+cdef inline void put_digits(char *text, int end, unsigned int number) noexcept:
     """Overwrite the zeros before ``end``."""
     while number:
         end -= 1
@@ -253,17 +270,25 @@ cdef inline bint place(size_t *table, size_t mask, size_t code, bint is_set, Py_
         slot = (5 * slot + 1 + perturb) & mask
 
 
-cdef list plain_parts(value, tuple names):
-    """Return the attributes of an instance, or None if it may have others than ``names``, or lacks one."""
-    cdef list parts = []
+cdef list plain_parts(value, _Plan plan):
+    """Return the attributes of an instance, or None if it may have others than its fields, or lacks one."""
+    cdef tuple names = plan.names
+    cdef Py_ssize_t i = 0
     attributes = getattr(value, "__dict__", None)
     if attributes is not None and len(attributes) != len(names):
         return None
-    for name in names:
-        part = getattr(value, name, missing)
-        if part is missing or (attributes is not None and name not in attributes):
+    cdef list parts = [None] * len(names)
+    if plan.is_direct and type(attributes) is dict:
+        for name, part in (<dict> attributes).items():
+            if name is not names[i]:
+                break
+            parts[i] = part
+            i += 1
+    for i in range(i, len(names)):
+        part = getattr(value, names[i], missing)
+        if part is missing or (attributes is not None and names[i] not in attributes):
             return None
-        parts.append(part)
+        parts[i] = part
     return parts
 
 
@@ -395,11 +420,8 @@ cdef class _Writer:
         return self.instance(<_Plan> plan, value, depth - 1)
 
     cdef int claim(self, value) except -1:
-        if self.seen is not None:
-            key = PyLong_FromVoidPtr(<void *> value)
-            if key in self.seen:
-                raise self.registry.aliased(value)
-            self.seen[key] = value
+        if self.seen is not None and not add_new(self.seen, value):
+            raise self.registry.aliased(value)
         return 0
 
     cdef int sequence(self, int tag, tuple items, int depth) except -1:
@@ -456,7 +478,7 @@ cdef class _Writer:
             return 0
         parts = None
         if plan.names is not None:
-            parts = plain_parts(value, plan.names)
+            parts = plain_parts(value, plan)
         elif plan.members is not None:
             name = value._name_
             if plan.members.get(name) is value:
@@ -480,7 +502,7 @@ cdef class _Writer:
 
     cdef int datetime_parts(self, value, bint is_utc) except -1:
         cdef char[26] text
-        cdef long microsecond = value.microsecond
+        cdef unsigned int microsecond = value.microsecond
         memcpy(text, ISO_PATTERN, 26)
         put_digits(text, 4, value.year)
         put_digits(text, 7, value.month)
@@ -570,35 +592,34 @@ cdef class _Reader:
         return 0
 
     cdef list items(self, Py_ssize_t count, int depth):
+        cdef list items
+        cdef Py_ssize_t i
+        if count <= 8:
+            items = [None] * count
+            for i in range(count):
+                items[i] = self.read(depth)
+            return items
         # The list grows as it is read, because nested containers could each claim the rest of the data.
-        cdef list items = []
-        for _ in range(count):
+        items = []
+        for i in range(count):
             items.append(self.read(depth))
         return items
 
     cdef read(self, int depth):
-        cdef Py_ssize_t count = 0, i
+        cdef Py_ssize_t count = 0
         cdef int tag = self.head(&count)
-        cdef list keys, values
+        cdef list keys
         if tag < LIST:
             return self.scalar(tag, count)
         self.check_container(tag, count, depth)
         if tag == OBJECT:
-            value = self.instance(count - 1, depth - 1)
-            if self.instances is not None:
-                self.instances.append(value)
-            return value
+            return self.instance(count - 1, depth - 1)
         if tag == TUPLE:
             return tuple(self.items(count, depth - 1))
         if tag == LIST:
             value = self.items(count, depth - 1)
         elif tag == DICT:
-            keys, values = [], []
-            for i in range(count >> 1):
-                keys.append(self.read(depth - 1))
-                values.append(self.read(depth - 1))
-            check_keys(self.registry, keys, keys, False)
-            value = {keys[i]: values[i] for i in range(count >> 1)}
+            value = self.mapping(self.items(count, depth - 1))
         else:
             keys = self.items(count, depth - 1)
             check_keys(self.registry, keys, keys, True)
@@ -607,9 +628,18 @@ cdef class _Reader:
             value = set(keys)
         return self.registry.freeze(value) if self.is_frozen else value
 
+    cdef dict mapping(self, list items):
+        cdef Py_ssize_t i
+        for i in range(0, len(items), 2):
+            if type(items[i]) is not str:
+                keys = items[::2]
+                check_keys(self.registry, keys, keys, False)
+                break
+        return {items[i]: items[i + 1] for i in range(0, len(items), 2)}
+
     cdef instance(self, Py_ssize_t count, int depth):
         cdef list parts
-        cdef Py_ssize_t start = self.position, size = 0, i
+        cdef Py_ssize_t start = self.position, size = 0
         cdef int tag = self.head(&size)
         if not (SHORT_STR <= tag < NONE or tag == STR):
             self.position = start
@@ -622,7 +652,7 @@ cdef class _Reader:
             header = PyUnicode_DecodeUTF8(<char *> text, size, "surrogatepass")
             plan = self.plans.by_header.get(header)
             if plan is None:
-                return self.adapted(header, count, depth)
+                return self.keep(self.adapted(header, count, depth))
             self.plans.recent[slot] = plan
         if plan.is_datetime and count == 4 and (value := self.plain_datetime()) is not None:
             return value
@@ -631,13 +661,18 @@ cdef class _Reader:
             if type(name) is str and (value := plan.members.get(name)) is not None:
                 return value
             parts = [name]
+        elif plan.names is not None and len(plan.names) == count:
+            value = new_object(plan.kind.frozen_class if self.is_frozen else plan.cls)
+            for name in plan.names:
+                PyObject_GenericSetAttr(value, name, self.read(depth))
+            return self.keep(value)
         else:
             parts = self.items(count, depth)
-        if plan.names is None or len(plan.names) != count:
-            return plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts)
-        value = new_object(plan.kind.frozen_class if self.is_frozen else plan.cls)
-        for i in range(count):
-            PyObject_GenericSetAttr(value, plan.names[i], parts[i])
+        return self.keep(plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts))
+
+    cdef inline keep(self, value):
+        if self.instances is not None:
+            self.instances.append(value)
         return value
 
     cdef adapted(self, header, Py_ssize_t count, int depth):

@@ -140,12 +140,6 @@ class Scope(ScopeBase):
 
     __slots__ = ()
 
-    def claim(self, container: object) -> bool:
-        """Count a container as encoded, because its items are stored separately. Return False if it already was."""
-        is_new = id(container) not in self._seen
-        self._seen[id(container)] = container
-        return is_new
-
     def finish(self) -> None:
         """Check that the transaction has not replaced an instance with unknown fields by one without them.
 

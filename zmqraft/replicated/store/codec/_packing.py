@@ -35,7 +35,7 @@ def pack(
 
 
 def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, instances: list[Any] | None) -> Any:
-    """Decode a value, and add the instances in it to ``instances``.
+    """Decode a value, and add at least its instances with fields to ``instances``.
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
@@ -94,6 +94,12 @@ class ScopeBase:
             return old
         self._changes.append((old, value))
         return new
+
+    def claim(self, container: object) -> bool:
+        """Count a container as encoded, because its items are stored separately. Return False if it already was."""
+        is_new = id(container) not in self._seen
+        self._seen[id(container)] = container
+        return is_new
 
 
 class _Writer:
