@@ -8,10 +8,10 @@ from typing import Any
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.calls import hash_key
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.messages import Announce, Invocation, decode_result
-from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Objects
 from zmqraft.replicated.store.objects import BoundCommand

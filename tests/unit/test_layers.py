@@ -29,7 +29,7 @@ LAYERS = {
     "zmqraft.storage": "_checksums|_request_index checksums|request_index fs state snapshot log memory recovery",
 }
 #: The only import that points up. The monitor is built on the peers, and an embedded peer starts it for ``www``.
-UPWARD = ("zmqraft.replicated.peer", "zmqraft.monitor")
+UPWARD = ("zmqraft.replicated.hosting", "zmqraft.monitor")
 
 
 def module_name(path: Path) -> str:

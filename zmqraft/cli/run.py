@@ -174,7 +174,7 @@ class _Supervisor:
         owner: ZmqRaft | Node
         try:
             if objects := self._make_objects():
-                from zmqraft.replicated.peer import host
+                from zmqraft.replicated.hosting import host
 
                 owner, peer = host(self._settings, objects, stopped=lambda: self.is_stopping)
                 owner.claim_start()

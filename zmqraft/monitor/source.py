@@ -16,8 +16,9 @@ from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import urls_with_keys
+from zmqraft.replicated.hosting import RealPlatform
 from zmqraft.replicated.node.node import Node, Phase
-from zmqraft.replicated.peer import PeerBase, RealPlatform
+from zmqraft.replicated.peer import PeerBase
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
 

@@ -5,48 +5,34 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import random
-import sys
-import threading
-import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
-from dataclasses import replace
-from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, ClassVar, Literal, ParamSpec, Self, TypeVar, cast, overload
 
-from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import ClientOptions, parse_urls
-from zmqraft.client.io.io_thread import IoThread, check_process
+from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
-from zmqraft.monitor import web_monitor
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.calls import (
     TIMEOUT,
     CallerBase,
-    Channel,
     check_not_in_command,
     client_arguments,
     client_options,
-    value_types,
 )
+from zmqraft.replicated.hosting import RealPlatform, catalog_of, member_node
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
 from zmqraft.replicated.node.limits import ObjectLimits
-from zmqraft.replicated.node.member import Member, Route
-from zmqraft.replicated.node.messages import DROP, RETURNED, Position, decode_refusal
-from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
-from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.node.worker import ThreadWorker
-from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
+from zmqraft.replicated.node.node import Node, NodeConfig
+from zmqraft.replicated.replica_channel import ReplicaChannel
+from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import Table
-from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
-from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.view import View
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import (
     NAMESPACE_DEFAULT,
@@ -64,73 +50,9 @@ from zmqraft.server.config.settings import (
     Settings,
     WebMonitorSettings,
 )
-from zmqraft.server.runtime.builder import build_peer, open_log
-from zmqraft.server.runtime.local_updates import PrivateContext
-from zmqraft.server.runtime.peer import ZmqRaft
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-
-#: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
-_SWITCH_INTERVAL: Final = 0.001
-#: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
-#: Compaction deletes only whole files, and a restart verifies all that remain.
-_LOG_FILE_SIZE: Final = 32 * 1024 * 1024
-_RUNNING: Final = Phase.RUNNING
-
-
-class RealPlatform:
-    """The `Platform` with real clocks, threads and sockets."""
-
-    now = staticmethod(time.monotonic)
-    wall_seconds = staticmethod(time.time)
-    start_worker = ThreadWorker
-
-    def __init__(self, options: ClientOptions) -> None:
-        self._options = options
-        # Without a state, which workers that are forked before the start would share.
-        self.random: random.Random = random.SystemRandom()
-
-    @property
-    def options(self) -> ClientOptions:
-        """The options for this process. A ZeroMQ context from before a fork would not work."""
-        return replace(self._options, context=PrivateContext.instance())
-
-    def start_driver(self, session: CallSession) -> SessionDriver:
-        # Otherwise, a busy application thread would delay heartbeats.
-        sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL))
-        return IoThread(session, self.options)
-
-
-def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
-    """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
-    if LOCKS in (by_name := named(objects)):
-        raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
-    return Catalog(by_name | {LOCKS: Locks()}, value_types(types))
-
-
-def _member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:
-    """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
-    compact = settings.data.compact
-    if compact.keep_files is None:
-        # The log is compacted even without settings, so old files must not stay forever.
-        settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
-
-    def monitor() -> contextlib.AbstractContextManager[object] | None:
-        return web_monitor(settings.webmonitor, lambda: node) if serves_monitor else None
-
-    def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
-        log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
-        # Of several workers, the one that holds the data directory also holds the monitor's port.
-        return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=monitor())
-
-    monitor()  # Report a missing package now, and in every worker.
-    urls = settings.link_urls(dict(settings.peer_urls))
-    limits = limits or ObjectLimits(**settings.object_limits.as_arguments())
-    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
-    options = ClientOptions(secret=settings.secret, keys=settings.keys)
-    node = Node(config, catalog, RealPlatform(options))
-    return node
 
 
 def _check_peers(peers: object) -> None:
@@ -138,100 +60,6 @@ def _check_peers(peers: object) -> None:
         raise ConfigurationError(
             f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
         )
-
-
-class ReplicaChannel(Channel):
-    """Connects a node with the application: its objects, its calls and its callbacks.
-
-    If ``is_stepwise``, the objects only advance in the driver's thread. In an event loop, that is between two awaits.
-    """
-
-    def __init__(self, node: Node, *, is_stepwise: bool) -> None:
-        super().__init__(node.new_session())
-        self.node = node
-        self.random = node.platform.random
-        self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
-        self.events = Emitter()
-        #: Called in the driver's thread after the objects have changed, or the node has stopped.
-        self.watchers: dict[Callable[[], None], None] = {}
-        # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
-        self._shown: Store | None = None
-        self._shown_lock = threading.RLock()
-        self._route: Route | None = None
-        self._members = node.members
-        self._is_posted = self._is_open = self._has_failed = False
-        self.session.applied = self.advance
-        self.view.adopt(node.catalog)
-
-    def open(self, driver: SessionDriver) -> None:
-        """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
-        self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
-        self.node.on_change = self._on_change
-        self.node.on_leader = lambda *leader: driver.post(lambda _: self.events.emit("leader", *leader))
-
-    def close(self) -> None:
-        """Fail the pending calls and stop the driver, after the node has stopped."""
-        if self._is_open:
-            self.driver.close()
-        for watcher in [*self.watchers]:
-            watcher()
-
-    def check(self) -> None:
-        check_not_in_command()
-        self.check_process()
-        if self.node.phase is not _RUNNING and (error := self.node.error) is not None:
-            raise error
-        if self.view.pinned() is not None:
-            raise RuntimeError("inside `with peer.reading()`, the objects cannot change; leave the block first")
-
-    def check_process(self) -> None:
-        """Raise ClosedError in a process that was forked after the start."""
-        if self._is_open:
-            check_process(self.process_id, "peer")
-
-    def _store(self) -> Store:
-        self.check_process()  # In a forked child, the state would never change again.
-        return self.node.replica.state.store
-
-    def _stepwise_store(self) -> Store:
-        self.check_process()
-        if (store := self._shown) is None:
-            with self._shown_lock:
-                store = self._shown = self._shown or self.node.replica.state.store
-        return store
-
-    def advance(self) -> Position:
-        """Let the objects show the latest state, and return its position. Call this in the driver's thread."""
-        position = self.node.replica.state.position
-        with self._shown_lock:
-            self._shown = None
-        return position
-
-    def _on_change(self) -> None:
-        node = self.node
-        with self._shown_lock:
-            is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
-        has_moved = node.route is not self._route or node.members is not self._members
-        if not self._is_posted and (is_awaited or has_moved or node.phase is not Phase.RUNNING):
-            self._is_posted = True
-            self.driver.post(self._update)
-
-    def _update(self, now: float) -> None:
-        self._is_posted = False
-        self._route = self.node.route
-        if self._members is not self.node.members:
-            self._members = self.node.members
-            self.session.learn(self._members)
-        self.advance()
-        self.session.on_applied()
-        if (error := self.node.error) is not None:
-            self.session.close(error)
-        self.session.set_route(self._route, now)
-        for watcher in [*self.watchers]:
-            watcher()
-        if self.node.phase is Phase.FAILED and not self._has_failed:
-            self._has_failed = True
-            self.events.emit("failure", self.node.error)
 
 
 class PeerBase(CallerBase):
@@ -276,7 +104,7 @@ class PeerBase(CallerBase):
             broadcast=BroadcastSettings(url=pub),
             webmonitor=WebMonitorSettings() if www is None else WebMonitorSettings().with_url(www),
         )
-        self._attach(_member_node(settings, catalog_of(objects, types), limits, serves_monitor=True), wait, timeout)
+        self._attach(member_node(settings, catalog_of(objects, types), limits, serves_monitor=True), wait, timeout)
 
     @classmethod
     def from_config(
@@ -337,7 +165,7 @@ class PeerBase(CallerBase):
     @classmethod
     def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:
         peer = cls.__new__(cls)
-        peer._attach(_member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
+        peer._attach(member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
         return peer
 
     @property
@@ -700,12 +528,3 @@ class Observer(ObserverBase, Peer):
         ConfigurationError: An address, the key file or ``timeout`` is invalid.
         TypeError: Neither ``secret`` nor ``keys`` is given.
     """
-
-
-def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
-    """Return a node that only hosts ``objects``, and its peer.
-
-    Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
-    """
-    node = _member_node(settings, catalog_of(objects), None, serves_monitor=False)
-    return node, cast(ZmqRaft, node.open_peer(stopped))

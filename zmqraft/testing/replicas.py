@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, ParamSpec, Self, TypeAlias, TypeVar, 
 from zmqraft.errors import ClosedError, CommandError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import encode_arguments, hash_key
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import TTL
 from zmqraft.replicated.node import manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
@@ -25,7 +26,6 @@ from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status, decode_result
 from zmqraft.replicated.node.worker import Job
-from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.kernel import SIZE_MAX

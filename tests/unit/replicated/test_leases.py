@@ -18,6 +18,7 @@ from zmqraft import AccessDeniedError, ClosedError, LeaseLostError, LockTimeoutE
 from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node import executor
 from zmqraft.replicated.node.call_queue import Call, Kind
@@ -36,7 +37,6 @@ from zmqraft.replicated.node.messages import (
     refusal,
 )
 from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.records import Store

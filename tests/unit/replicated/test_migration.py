@@ -18,10 +18,10 @@ from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
 from zmqraft.errors import CommandError
 from zmqraft.replicated import Queue, Table, unknown_fields
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import manifests, migration
 from zmqraft.replicated.node.executor import Proposal, Request
 from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession
-from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.records import Store, WriteSet
 

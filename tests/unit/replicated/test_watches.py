@@ -20,11 +20,11 @@ from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated.calls import BlockingCaller, Channel
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import messages, watches
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import WATCH_WAIT, Position, ReadTable, Status
 from zmqraft.replicated.node.replica import State
-from zmqraft.replicated.peer import catalog_of
 from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet

@@ -18,11 +18,12 @@ from zmqraft.errors import (
     RequestTimeoutError,
 )
 from zmqraft.replicated.client import ClientBase
+from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import LockingBase
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.node import Node, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.peer import PeerBase, catalog_of
+from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.testing.simulator import app_v1, app_v2
 from zmqraft.testing.simulator.cluster import SECRET

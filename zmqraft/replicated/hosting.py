@@ -1,0 +1,101 @@
+"""Builds a `Node` for a real process, whether that embeds a peer or is ``zmqraft run``."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import Final, cast
+
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.client.io.io_thread import IoThread
+from zmqraft.monitor import web_monitor
+from zmqraft.replicated.calls import (
+    value_types,
+)
+from zmqraft.replicated.node.limits import ObjectLimits
+from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.node import Node, NodeConfig, SessionDriver
+from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.worker import ThreadWorker
+from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.locks import LOCKS, Locks
+from zmqraft.server.config.settings import (
+    Settings,
+)
+from zmqraft.server.runtime.builder import build_peer, open_log
+from zmqraft.server.runtime.local_updates import PrivateContext
+from zmqraft.server.runtime.peer import ZmqRaft
+
+#: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
+_SWITCH_INTERVAL: Final = 0.001
+#: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
+#: Compaction deletes only whole files, and a restart verifies all that remain.
+_LOG_FILE_SIZE: Final = 32 * 1024 * 1024
+
+
+class RealPlatform:
+    """The `Platform` with real clocks, threads and sockets."""
+
+    now = staticmethod(time.monotonic)
+    wall_seconds = staticmethod(time.time)
+    start_worker = ThreadWorker
+
+    def __init__(self, options: ClientOptions) -> None:
+        self._options = options
+        # Without a state, which workers that are forked before the start would share.
+        self.random: random.Random = random.SystemRandom()
+
+    @property
+    def options(self) -> ClientOptions:
+        """The options for this process. A ZeroMQ context from before a fork would not work."""
+        return replace(self._options, context=PrivateContext.instance())
+
+    def start_driver(self, session: CallSession) -> SessionDriver:
+        # Otherwise, a busy application thread would delay heartbeats.
+        sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL))
+        return IoThread(session, self.options)
+
+
+def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
+    """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
+    if LOCKS in (by_name := named(objects)):
+        raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
+    return Catalog(by_name | {LOCKS: Locks()}, value_types(types))
+
+
+def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:
+    """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
+    compact = settings.data.compact
+    if compact.keep_files is None:
+        # The log is compacted even without settings, so old files must not stay forever.
+        settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
+
+    def monitor() -> contextlib.AbstractContextManager[object] | None:
+        return web_monitor(settings.webmonitor, lambda: node) if serves_monitor else None
+
+    def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
+        log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
+        # Of several workers, the one that holds the data directory also holds the monitor's port.
+        return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=monitor())
+
+    monitor()  # Report a missing package now, and in every worker.
+    urls = settings.link_urls(dict(settings.peer_urls))
+    limits = limits or ObjectLimits(**settings.object_limits.as_arguments())
+    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
+    options = ClientOptions(secret=settings.secret, keys=settings.keys)
+    node = Node(config, catalog, RealPlatform(options))
+    return node
+
+
+def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
+    """Return a node that only hosts ``objects``, and its peer.
+
+    Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
+    """
+    node = member_node(settings, catalog_of(objects), None, serves_monitor=False)
+    return node, cast(ZmqRaft, node.open_peer(stopped))

@@ -1,0 +1,117 @@
+"""The `Channel` of a `Peer` or an `Observer`, which also decides what state their objects show."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from zmqraft.api.ready_emitter import Emitter
+from zmqraft.client.io.io_thread import check_process
+from zmqraft.replicated.calls import (
+    Channel,
+    check_not_in_command,
+)
+from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.messages import Position
+from zmqraft.replicated.node.node import Node, Phase, SessionDriver
+from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.view import View
+
+#: Python 3.11 is slow to look up the members of an enum.
+_RUNNING: Final = Phase.RUNNING
+
+
+class ReplicaChannel(Channel):
+    """Connects a node with the application: its objects, its calls and its callbacks.
+
+    If ``is_stepwise``, the objects only advance in the driver's thread. In an event loop, that is between two awaits.
+    """
+
+    def __init__(self, node: Node, *, is_stepwise: bool) -> None:
+        super().__init__(node.new_session())
+        self.node = node
+        self.random = node.platform.random
+        self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
+        self.events = Emitter()
+        #: Called in the driver's thread after the objects have changed, or the node has stopped.
+        self.watchers: dict[Callable[[], None], None] = {}
+        # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
+        self._shown: Store | None = None
+        self._shown_lock = threading.RLock()
+        self._route: Route | None = None
+        self._members = node.members
+        self._is_posted = self._is_open = self._has_failed = False
+        self.session.applied = self.advance
+        self.view.adopt(node.catalog)
+
+    def open(self, driver: SessionDriver) -> None:
+        """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
+        self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
+        self.node.on_change = self._on_change
+        self.node.on_leader = lambda *leader: driver.post(lambda _: self.events.emit("leader", *leader))
+
+    def close(self) -> None:
+        """Fail the pending calls and stop the driver, after the node has stopped."""
+        if self._is_open:
+            self.driver.close()
+        for watcher in [*self.watchers]:
+            watcher()
+
+    def check(self) -> None:
+        check_not_in_command()
+        self.check_process()
+        if self.node.phase is not _RUNNING and (error := self.node.error) is not None:
+            raise error
+        if self.view.pinned() is not None:
+            raise RuntimeError("inside `with peer.reading()`, the objects cannot change; leave the block first")
+
+    def check_process(self) -> None:
+        """Raise ClosedError in a process that was forked after the start."""
+        if self._is_open:
+            check_process(self.process_id, "peer")
+
+    def _store(self) -> Store:
+        self.check_process()  # In a forked child, the state would never change again.
+        return self.node.replica.state.store
+
+    def _stepwise_store(self) -> Store:
+        self.check_process()
+        if (store := self._shown) is None:
+            with self._shown_lock:
+                store = self._shown = self._shown or self.node.replica.state.store
+        return store
+
+    def advance(self) -> Position:
+        """Let the objects show the latest state, and return its position. Call this in the driver's thread."""
+        position = self.node.replica.state.position
+        with self._shown_lock:
+            self._shown = None
+        return position
+
+    def _on_change(self) -> None:
+        node = self.node
+        with self._shown_lock:
+            is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
+        has_moved = node.route is not self._route or node.members is not self._members
+        if not self._is_posted and (is_awaited or has_moved or node.phase is not _RUNNING):
+            self._is_posted = True
+            self.driver.post(self._update)
+
+    def _update(self, now: float) -> None:
+        self._is_posted = False
+        self._route = self.node.route
+        if self._members is not self.node.members:
+            self._members = self.node.members
+            self.session.learn(self._members)
+        self.advance()
+        self.session.on_applied()
+        if (error := self.node.error) is not None:
+            self.session.close(error)
+        self.session.set_route(self._route, now)
+        for watcher in [*self.watchers]:
+            watcher()
+        if self.node.phase is Phase.FAILED and not self._has_failed:
+            self._has_failed = True
+            self.events.emit("failure", self.node.error)
