@@ -39,7 +39,8 @@ class _AsyncCaller(Locking):
             return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._send_in_own_loop(call), driver.loop))
         if (session := self._channel.session).closed:
             raise ClosedError("the client is closed")
-        call.sink = future = asyncio.Future(loop=driver.loop)
+        future: asyncio.Future[Any] = asyncio.Future(loop=driver.loop)
+        call.sink = future
         session.submit(call)
         driver.wake()
         return future

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Iterable
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self, cast
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
@@ -183,9 +183,10 @@ class CallerBase(ABC):
 class _Waiter:
     """The `Sink` of a blocking call."""
 
-    __slots__ = ("error", "is_done", "lock", "result")
+    __slots__ = ("driver", "error", "is_done", "lock", "result")
 
-    def __init__(self) -> None:
+    def __init__(self, driver: IoThread) -> None:
+        self.driver = driver
         self.is_done = False
         self.error: BaseException | None = None
         self.lock = threading.Lock()
@@ -196,6 +197,7 @@ class _Waiter:
 
     def set_result(self, result: Any, /) -> None:
         self.result, self.is_done = result, True
+        self.driver.on_release(self)
         self.lock.release()
 
     def set_exception(self, exception: BaseException, /) -> None:
@@ -207,14 +209,15 @@ class BlockingCaller(CallerBase):
     """Waits for calls by blocking the thread. The session runs in an `IoThread`."""
 
     async def _send(self, call: Call) -> Any:
-        channel, waiter = self._channel, _Waiter()
         self._check_can_wait()
-        call.sink = waiter
-        channel.driver.call(partial(channel.session.submit, call))
+        driver = cast(IoThread, self._channel.driver)
+        call.sink = waiter = _Waiter(driver)
+        driver.call(partial(self._channel.session.submit, call))
         try:
             waiter.lock.acquire()
         finally:
             waiter.is_done = True
+            driver.on_resume(waiter)
         if waiter.error is not None:
             raise waiter.error
         return waiter.result

@@ -280,6 +280,28 @@ def test_client_survives_interrupt_during_wakeup(sent: bool, used: bool) -> None
         assert closes_in_time(client)
 
 
+@pytest.mark.parametrize("resumes", [True, False])
+def test_io_thread_waits_briefly_for_released_threads(resumes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if resumes:
+        monkeypatch.setattr("zmqraft.client.io.io_thread._RESUME_TIMEOUT_S", 10 * LONG_S)
+    with fake_peers(1) as peers, ZmqRaftClient(peers.urls, secret=SECRET) as client:
+        thread, released, done = client._driver, threading.Event(), threading.Event()
+
+        def release(_now: float) -> None:
+            thread.on_release("a")
+            thread.on_release("b")
+            released.set()
+
+        thread.call(release)
+        assert released.wait(LONG_S)
+        thread.call(lambda _now: done.set())
+        if resumes:
+            assert not done.wait(0.05)
+            thread.on_resume("a")
+            thread.on_resume("b")
+        assert done.wait(LONG_S)
+
+
 #: A server that repeatedly disconnects while the client is reading.
 DISCONNECT_SCRIPT = """
 import threading

@@ -23,11 +23,14 @@ from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.sockets import ZmqSocketBase
+from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
 #: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
+#: The longest wait for threads that have received their results, in seconds.
+_RESUME_TIMEOUT_S = 0.005
 
 
 def check_process(process_id: int, what: str) -> None:
@@ -126,6 +129,9 @@ class IoThread(Driver):
         self._is_wakeup_pending = False
         self._closing = False
         self._has_stopped = False
+        # The blocked calls that have a result, but whose threads have not run yet. The signal says that none is left.
+        self._released: set[object] = set()
+        self._all_resumed = ThreadSignal(lambda: None)
         # The events that each socket is polled for.
         self._polled: dict[zmq.Socket[bytes], int] = {}
         self._poller = zmq.Poller()
@@ -165,6 +171,16 @@ class IoThread(Driver):
                 self._wake()
 
     call_soon = call
+
+    def on_release(self, waiter: object) -> None:
+        """Record that a blocked thread is about to get its result. Call this in the I/O thread."""
+        self._released.add(waiter)
+
+    def on_resume(self, waiter: object) -> None:
+        """Record that this thread is running again."""
+        self._released.discard(waiter)
+        if not self._released:
+            self._all_resumed.set()
 
     def close(self) -> None:
         if os.getpid() != self._process_id:
@@ -217,7 +233,19 @@ class IoThread(Driver):
         self._close_sockets()
         self._wake_in.close()
 
+    def _await_released(self) -> None:
+        """Let the threads that one reply has woken run first, so that their next calls share a batch.
+
+        Otherwise, this thread would compete with them for the GIL, and send their calls a few at a time.
+        """
+        deadline = time.monotonic() + _RESUME_TIMEOUT_S
+        while self._released and run(self._all_resumed.wait(deadline)):
+            pass
+        self._released.clear()
+
     def _iterate(self) -> bool:
+        if len(self._released) > 1:
+            self._await_released()
         now = time.monotonic()
         with self._lock:
             if self._closing:

@@ -122,7 +122,8 @@ class CallQueue:
         Under overload, every call reaches the front just before its deadline. If those were sent, all of them would
         time out in flight, with an unknown outcome.
         """
-        queue, batch, late, size = self.calls, [], [], 0
+        batch: list[Call] = []
+        queue, late, size = self.calls, [], 0
         cutoff = now + 2 * self.round_trip if len(queue) > CALLS_MAX else -math.inf
         while queue:
             if (call := queue.popleft()).sink.done():
