@@ -50,7 +50,7 @@ def history(
     Lists the retained transactions, oldest first: the revision, the time, the name of the caller's key, the command,
     and the old (-) and new (+) values. Requires the reader role.
     """
-    output = Output()
+    output, is_empty = Output(), True
     with open_history(cluster, backup) as steps:
         base = next(steps).after
         if base.revision and (since is None or since <= _time(base.time_us)):
@@ -67,10 +67,13 @@ def history(
                 # Without a filter, also list the commands that only set timers, and the jumps of the revision.
                 if changes or (revision and path is None and key is None and not name.startswith("_")):
                     fields = {"revision": revision, "time": _format(time), "caller": caller or None, "command": name}
+                    is_empty = False
                     if as_json:
                         output.json({**fields, "writes": changes})
                     else:
                         _print(output, fields, changes)
+    if is_empty:
+        notice("no retained transaction matches; zmqraft state lists the current objects, attributes and keys")
 
 
 def _time(time_us: int) -> datetime:

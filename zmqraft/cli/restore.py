@@ -27,8 +27,8 @@ _ORIGIN_SIZE = 8
 def restore(settings: Settings, file: str, before: int | None) -> None:
     """Create a new cluster from a backup.
 
-    Writes the data directory of the peer ID, which must have no data. Run this for one peer only, after stopping the
-    old cluster. Then start that peer, and the others with empty data directories, and restart all clients.
+    Writes the data directory of the peer with the lowest ID, which must have no data. Stop the old cluster first. Then
+    start that peer, and the others with empty data directories.
 
     To undo a command, find its revision with 'zmqraft history', and pass it to --before. All later writes are undone
     with it.
@@ -47,5 +47,5 @@ def restore(settings: Settings, file: str, before: int | None) -> None:
     restore_offline(settings, load)
     notice(
         f"restored revision {store.revision} to {settings.data.directory}. Start {settings.id}, and the other peers "
-        "with empty data directories. Then restart all clients"
+        "with empty data directories"
     )

@@ -6,23 +6,27 @@ import contextlib
 import json
 import os
 import pty
+import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
+from types import FrameType
 from typing import Any
 from unittest import mock
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command, write_config
+from support.embedded import Cluster
 from support.local_cluster import SECRET as LOG_SECRET
 from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
 from support.process import ZMQRAFT
-from support.process_cluster import SECRET, ProcessCluster
-from zmqraft import Client, HistoryLostError, KeyValue, Peer, Replicated, command
+from support.process_cluster import SECRET
+from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
 from zmqraft.cli import archive
 from zmqraft.client import SnapshotChunk
 from zmqraft.replicated import Queue, Table
@@ -41,33 +45,89 @@ def records(*arguments: str | Path) -> list[Any]:
     return [json.loads(line) for line in succeeds(*arguments, "--json").splitlines()]
 
 
-class KeyValueCluster(ProcessCluster):
-    command = (*ZMQRAFT, "kv", "run")
-
-
-def test_restore_ends_watches_and_leases_and_never_repeats_tokens(tmp_path: Path) -> None:
-    with KeyValueCluster(tmp_path, 1) as cluster:
+def test_restored_lock_runs_out_and_tokens_never_repeat(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "data", "a") as cluster:
+        config = write_config(tmp_path, [*cluster.urls.items()], secret=cluster.options()["secret"])
         file, tokens, cluster_ids, lost = tmp_path / "backup", [], set(), 0
         for attempt in range(3):
-            cluster.start()
-            cluster_ids.add(cluster.client().request_config().cluster_id)
-            with Client(cluster.endpoints, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
-                # The backup has this lock as held.
-                with client.lock("lock", ttl=2, timeout=WAIT_TIMEOUT_S) as lock:
-                    tokens.append(lock.token)
-                    if attempt == 0:
-                        succeeds("backup", "-c", cluster.config, file)
-                if lost:
-                    assert tokens[0] + 10**9 < lock.token < 2**53
-                    assert records("history", "-c", cluster.config)[0]["command"] == "#jump"
-                    with pytest.raises(HistoryLostError, match="another history"):
-                        next(KeyValue.watch(client, revision=lost, timeout=WAIT_TIMEOUT_S))
-                lost = client.apply(KeyValue.put, "key", "lost")
-            cluster.stop()
-            (tmp_path / "data").rename(tmp_path / f"old {attempt}")
-            succeeds("restore", "-c", cluster.config, file, "1")
-        assert tokens == sorted(set(tokens))
+            peer, store = cluster.start(KeyValue)
+            cluster_ids.add(cluster.raft("a").engine.cluster_id)
+            # The backup has this lock as held. A stalled machine may lose it early, which does not matter here.
+            with contextlib.suppress(LeaseLostError), peer.lock("lock", ttl=1, timeout=WAIT_TIMEOUT_S) as lock:
+                tokens.append(lock.token)
+                if attempt == 0:
+                    succeeds("backup", "-c", config, "--timeout", str(WAIT_TIMEOUT_S), file)
+            if lost:
+                with pytest.raises(HistoryLostError, match="another history"):
+                    next(store.watch(peer, revision=lost, timeout=WAIT_TIMEOUT_S))
+            lost = peer.apply(store.put, "key", "lost")
+            peer.close()
+            shutil.rmtree(tmp_path / "data")
+            succeeds("restore", "-c", config, file, "a")
+        assert tokens[0] + 10**9 < tokens[1] < tokens[2] < 2**53
         assert len(cluster_ids) == 3
+
+
+@pytest.fixture
+def embedded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Three embedded peers, which the environment describes to the CLI."""
+    with Cluster(tmp_path / "data") as cluster:
+        monkeypatch.setenv("ZMQRAFT_PEERS", ",".join(map("=".join, cluster.urls.items())))
+        monkeypatch.setenv("ZMQRAFT_SECRET", cluster.options()["secret"])
+        monkeypatch.setenv("ZMQRAFT_DATA_DIR", str(cluster.directory))
+        cluster.start(KeyValue)
+        yield cluster
+
+
+def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Path) -> None:
+    client, observer = embedded.client(), embedded.observer(local := KeyValue())
+    client.apply(KeyValue.put, "key", "kept")
+    watches = [KeyValue.watch(client, timeout=WAIT_TIMEOUT_S), local.watch(observer, timeout=WAIT_TIMEOUT_S)]
+    assert [next(watch).value for watch in watches] == ["kept", "kept"]
+    leases = [caller.lease(ttl=600).__enter__() for caller in (client, observer)]
+    succeeds("backup", "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
+    client.apply(KeyValue.put, "key", "lost")
+    assert [next(watch).value for watch in watches] == ["lost", "lost"]
+    old, old_store = embedded["c"]
+    old.refresh()
+
+    for peer_id in "ab":
+        embedded.peers[peer_id].close()
+        shutil.rmtree(embedded.directory / peer_id)
+    succeeds("restore", file, "a")
+    embedded.start(KeyValue, "ab")
+
+    for watch in watches:
+        with pytest.raises(HistoryLostError, match="restore"):
+            next(watch)
+    for lease in leases:
+        with pytest.raises(LeaseLostError, match="restored"):
+            lease.check()
+    assert client.query(KeyValue.get_with_revision, "key")[0] == "kept"
+    client.apply(KeyValue.put, "client", "new")
+    observer.apply(local.put, "observer", "new")
+    assert [local.get(key) for key in ("key", "client", "observer")] == ["kept", "new", "new"]
+
+    # The old member has been campaigning all along.
+    assert (old.ready, old_store.get("key"), old_store.get("client")) == (False, "lost", None)
+    assert b"c belongs to another cluster" in run_command("doctor").stdout
+    old.close()
+    shutil.rmtree(embedded.directory / "c")
+    assert embedded.start(KeyValue, "c")[1].get("client") == "new"
+
+
+def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:
+    embedded.peers["a"].close()
+    peer, store = embedded["b"]
+    with peer.lock("lock") as lock:
+        lost = (lock.token, peer.apply(store.put, "key", "lost"))
+    for peer_id in "bc":
+        embedded.peers[peer_id].close()
+    succeeds("data", "recover", "--yes", "a")
+    peer, store = embedded.start(KeyValue, "a")
+    with peer.lock("lock") as lock:
+        assert min(lock.token, peer.apply(store.put, "other", "new")) > max(lost) + 10**8
+    assert store.get("key") is None
 
 
 # --- the output -------------------------------------------------------------------------------------------------------
@@ -171,6 +231,7 @@ def test_filters_history(backup: Backup) -> None:
         '  + Shop.stock[["apple", "2030-01-31"]] = {"__class__": "Item", "count": 3}',
     ]
     assert_fails_in_one_line(run_command(*history, "--since", "yesterday"), "ISO 8601")
+    assert b"no retained transaction matches" in run_command(*history, "Shop.typo").stderr
 
 
 def test_shows_progress_on_terminal(shop: tuple[Peer, Shop, str], tmp_path: Path) -> None:
@@ -209,6 +270,47 @@ def test_failed_restore_writes_nothing(backup: Backup, tmp_path: Path) -> None:
     for revision, problem in ((backup.revisions[0], "too old"), (backup.revisions[-1] + 1, "too new")):
         assert_fails_in_one_line(run_command(*restore, "--before", str(revision), backup.file, "a"), problem)
     assert [*(tmp_path / "data" / "a").iterdir()] == []
+
+
+def test_restores_only_one_peer(backup: Backup, tmp_path: Path) -> None:
+    config = write_config(tmp_path, [["b", free_url()], ["a", free_url()]])
+    assert_fails_in_one_line(run_command("restore", "-c", config, backup.file, "b"), "restore a, not b")
+    assert not (tmp_path / "data").exists()
+
+
+def test_killed_restore_cannot_start_and_can_be_repeated(backup: Backup, tmp_path: Path) -> None:
+    """SIGKILL leaves the files as they are, so a copy of them at any moment stands for a kill at that moment."""
+    config, data = write_config(tmp_path, [["a", free_url()]]), tmp_path / "data" / "a"
+    restore = ("restore", "-c", config, backup.file, "a")
+    crashes: dict[frozenset[tuple[Path, int]], Path] = {}
+
+    def crash(frame: FrameType, event: str, function: Any) -> None:
+        is_loading = event == "call" and frame.f_code is archive.state_before.__code__
+        if is_loading or (event == "c_call" and function in (os.fsync, os.fdatasync, os.replace, os.rename)):
+            files = frozenset((path, path.stat().st_size) for path in data.rglob("*"))
+            if (files or is_loading) and files not in crashes:
+                crashes[files] = shutil.copytree(data, tmp_path / f"crash {len(crashes)}")
+
+    sys.setprofile(crash)
+    try:
+        succeeds(*restore)
+    finally:
+        sys.setprofile(None)
+    complete = frozenset((path, path.stat().st_size) for path in data.rglob("*"))
+    crashes.pop(complete, None)
+    assert len(crashes) >= 4
+    for copy in crashes.values():
+        shutil.rmtree(data)
+        copy.rename(data)
+        with (
+            pytest.raises(ConfigurationError, match="was interrupted"),
+            Peer.from_config(config, Shop(), id="a"),
+        ):
+            pass
+        succeeds(*restore)
+        assert frozenset((path, path.stat().st_size) for path in data.rglob("*")) == complete
+    with Peer.from_config(config, objects := Shop(), id="a"):
+        assert objects.till.total == -6
 
 
 def test_failed_backup_leaves_no_file(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import pytest
 from support.session_driver import SECRET, URLS, Driver, Sent
 from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
+from zmqraft.protocol import Protocols
 from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
@@ -351,3 +352,31 @@ def test_retransmission_allows_for_the_transfer_time(caller: Caller, size: int, 
     while not caller.batches():
         caller.advance(0.1)
     assert seconds[0] <= caller.now - sent_at <= seconds[1]
+
+
+# --- restore ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("members", "leader_id", "is_replaced"), [("12", "1", True), ("1", "1", False), ("123", None, False)]
+)
+def test_switches_cluster_only_with_majority(members: str, leader_id: str | None, is_replaced: bool) -> None:
+    caller, ended = Caller(), list[Exception]()
+    caller.auto_reply_probes = False
+    caller.session.on_close[ended.append] = None
+    in_flight = caller.call("a")
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="old")
+    caller.batch()
+
+    caller.session.on_connect(0, caller.now, is_reconnect=True)
+    caller.advance(0)
+    peers = [[peer_id, URLS[peer_id]] for peer_id in members]
+    caller.reply(caller.read_one(b"^"), Protocols.REQUEST_CONFIGURATION, bool(leader_id), leader_id, peers, "new")
+    assert (caller.session.cluster_id, len(ended)) == (("new", 1) if is_replaced else ("old", 0))
+    if is_replaced:
+        # The backup may or may not include the call, so it must not run again.
+        caller.respond(caller.batch(), Status.SESSION_EXPIRED)
+        assert error_type(in_flight) is OutcomeUnknownError
+    else:
+        assert "another cluster" in str(caller.session.explain())

@@ -176,7 +176,7 @@ class ClientSession:
         self.counters = SessionCounters()
         #: The highest log index of a successful update.
         self.last_update_index = 0
-        #: Cluster id of the first leader that responded. The client never switches to another cluster.
+        #: Cluster id of the first leader that responded. Peers of another cluster are ignored.
         self.cluster_id: str | None = None
         #: URLs by peer id that override the advertised URLs.
         self.local_urls: dict[str, str] = {}
@@ -725,6 +725,7 @@ class ClientSession:
         """Return whether the peer belongs to a different cluster than this client, and log that once."""
         if None in (info.cluster_id, self.cluster_id) or info.cluster_id == self.cluster_id:
             return False
+        self.problem = "a peer belongs to another cluster; if that has replaced the old one, restart this process"
         if info.peers not in self._reported_clusters and len(self._reported_clusters) < _REPORTED_MAX:
             self._reported_clusters.add(info.peers)
             _log.warning(

@@ -169,7 +169,7 @@ class Node:
         """Return a session for requests to the leader. Its owner must pass it each new `route`."""
         config = self.config
         peers: list[tuple[str | None, str]] = [*{**config.peers, **config.local_urls}.items()]
-        session = CallSession(peers, config.secret, config.id, follows_bootstrap=True)
+        session = CallSession(peers, config.secret, config.id)
         session.local_urls = dict(config.local_urls)
         return session
 

@@ -7,6 +7,7 @@ batch goes to it directly.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
@@ -16,7 +17,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession, transfer_time_s
-from zmqraft.errors import ClosedError, RemoteProtocolError
+from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallQueue, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
@@ -35,6 +36,8 @@ from zmqraft.replicated.node.messages import (
     decode_response,
     encode_request,
 )
+
+logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
@@ -184,17 +187,9 @@ class CallSession(ClientSession):
         peers: Seed peers, as pairs of id (or None) and canonical URL.
         secret: The cluster secret.
         member_id: The id of the member that this process is or may become.
-        follows_bootstrap: Whether to switch to a new cluster that the same members have bootstrapped.
     """
 
-    def __init__(
-        self,
-        peers: Sequence[tuple[str | None, str]],
-        secret: bytes,
-        member_id: str | None = None,
-        *,
-        follows_bootstrap: bool = False,
-    ) -> None:
+    def __init__(self, peers: Sequence[tuple[str | None, str]], secret: bytes, member_id: str | None = None) -> None:
         super().__init__(
             peers, secret=secret, timeout=_RPC_TIMEOUT, grace_delay_s=_GRACE_DELAY, members_interval_s=_MEMBERS_INTERVAL
         )
@@ -204,13 +199,12 @@ class CallSession(ClientSession):
         self.applied: Callable[[], Position] | None = None
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
-        #: Called by `close` with the error. Tasks are not resumed after that.
+        #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
         self.on_close: dict[Callable[[Exception], None], None] = {}
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
         self._member_id = member_id
-        self._follows_bootstrap = follows_bootstrap
         self._members: set[tuple[str, str]] = set()
         self._route: Route | None = None
         self._queues = {kind: CallQueue() for kind in Kind}
@@ -311,13 +305,22 @@ class CallSession(ClientSession):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def learn(self, peers: Sequence[tuple[str, str]]) -> None:
-        self._members = {*peers}
+        self._members = {*peers} or self._members
         # A peer never dials itself.
         super().learn([peer for peer in peers if self._route is None or peer[0] != self._member_id])
 
     def _is_other_cluster(self, info: ClusterInfo) -> bool:
-        if self._follows_bootstrap and self._route is None and info.cluster_id and {*info.peers} == self._members:
+        """Switch to a cluster that has replaced the known one, where a restarted process would go too.
+
+        Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
+        """
+        is_new = self._route is None and info.cluster_id and self.cluster_id not in (None, info.cluster_id)
+        # A stray peer proves nothing. But once a majority of the members have moved on, the old cluster cannot commit.
+        if is_new and info.leader_id is not None and 2 * len(self._members & {*info.peers}) > len(self._members):
+            logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
             self.cluster_id = info.cluster_id
+            for callback in [*self.on_close]:
+                callback(LeaseLostError("the cluster was restored from a backup, or created anew"))
         return super()._is_other_cluster(info)
 
     # --- sending ------------------------------------------------------------------------------------------------------

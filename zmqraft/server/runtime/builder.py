@@ -25,6 +25,9 @@ from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence
 
 logger = logging.getLogger(__name__)
 
+#: The name of a file that exists in the data directory until a restore is complete.
+RESTORING = "restoring"
+
 
 class _NoStateMachine(StateMachineBase):
     """A no-op state machine, for a peer whose clients only read the log."""
@@ -102,6 +105,11 @@ def build_peer(
     with contextlib.ExitStack() as stack:
         resources = stack.enter_context(contextlib.ExitStack())
         resources.callback(lock_directory(settings.data.directory).close)
+        if (settings.data.directory / RESTORING).exists():
+            raise ConfigurationError(
+                f"a restore to {settings.data.directory} was interrupted; run zmqraft restore again, or delete that "
+                "directory to start without data"
+            )
         if while_locked is not None:
             resources.enter_context(while_locked)
         state = persistence(settings)

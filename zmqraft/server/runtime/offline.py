@@ -15,8 +15,9 @@ import errno
 import importlib
 import importlib.util
 import secrets
+import shutil
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 from types import ModuleType
@@ -32,7 +33,7 @@ from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.engine.exclusive import check_data
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
-from zmqraft.server.runtime.builder import open_log, open_persistence
+from zmqraft.server.runtime.builder import RESTORING, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
@@ -451,17 +452,18 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
             is known to be usable, and before any data is written.
 
     Raises:
-        ConfigurationError: The data directory is in use, or already has data.
+        ConfigurationError: This is not the first peer, or the data directory is in use or already has data.
         StorageError: The data cannot be written.
     """
-    data = settings.data
+    # Each restored peer would lead a cluster of its own, and accept writes.
+    if settings.id != (first := min((peer.id for peer in settings.peers), default=settings.id)):
+        raise ConfigurationError(
+            f"restore {first}, not {settings.id}: only the peer with the lowest id is restored, and the others join it "
+            f"with empty data directories. If {first} is gone for good, remove it from the list of peers"
+        )
     peers = _new_configuration(settings, ClusterConfiguration.from_value(settings.peer_urls), None).to_value()
-    with lock_directory(data.directory):
-        for path in (data.raft_path, data.log_path, data.snapshot_path, data.state_path):
-            if path.exists():
-                raise ConfigurationError(
-                    f"{path} exists, and a restore never overwrites data; move {data.directory} away, and retry"
-                )
+    data = settings.data
+    with lock_directory(data.directory), _restoring(data):
         last_term, chunks = load()
         term, context = last_term + RECOVERY_TERM_MARGIN, SnapshotContext(peers, is_zmqraft=True)
         SnapshotFile.create(data.snapshot_path, 1, term, chunks, context=context).close()
@@ -469,5 +471,29 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
         with contextlib.closing(open_persistence(settings)) as state:
             record = AdmissionRecord(secrets.token_hex(8), cluster_id=secrets.token_hex(8), is_exclusive=True)
             state.update_admission(record.encode())
-            # A peer refuses to start with a log but no term, so an interrupted restore cannot pass for a complete one.
             state.update_vote(term, settings.id)
+
+
+@contextlib.contextmanager
+def _restoring(data: DataSettings) -> Iterator[None]:
+    """Mark a data directory as incomplete, so that its peer cannot start, not even as part of an empty cluster."""
+    marker, paths = data.directory / RESTORING, (data.raft_path, data.log_path, data.snapshot_path, data.state_path)
+    is_retry = marker.exists()
+    for path in filter(Path.exists, paths):
+        if not is_retry:
+            raise ConfigurationError(
+                f"{path} exists, and a restore never overwrites data; move {data.directory} away, and retry"
+            )
+        # No peer has run since the marker was written, so this is from an interrupted restore.
+        (shutil.rmtree if path.is_dir() else Path.unlink)(path)
+    marker.touch()
+    OS_FILE_SYSTEM.sync_directory(str(data.directory))
+    try:
+        yield
+    except Exception:
+        # The backup or the revision was refused.
+        if not is_retry and not any(path.exists() for path in paths):
+            marker.unlink()
+        raise
+    marker.unlink()
+    OS_FILE_SYSTEM.sync_directory(str(data.directory))
