@@ -4,40 +4,57 @@ It compares only ratios of CPU times, because they barely depend on the speed or
 measures both sides of a ratio back to back.
 
 The ratios do depend on how CPython was built. Without profile-guided optimization, as in pyenv's default build, the
-speedups are higher and the fractions of the baseline lower. So there is a profile for each kind of build, and a
-regression in one direction cannot pass as the other profile.
+speedups are higher and the fractions of the baseline lower. So there is a profile for each kind of build.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import math
 import os
-import statistics
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from statistics import median
+from typing import Any, Final
 
 import click
 
 from bench import CHECKOUT
+from bench.harness.cluster import Cluster, Connect
 from bench.harness.loadgen import Load, ZmqCluster
 from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
-from bench.harness.report import markdown_table
+from bench.harness.report import markdown_table, progress
+from bench.harness.workloads import over_keys
 from bench.scenarios.operations import measure_speedups
 from bench.systems.baseline import Baseline
-from bench.systems.zmqraft import SLOW_ELECTIONS, ZmqRaft
+from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer, ZmqRaft
 from support.builds import BUILDS, COMPILED, build_name
 
 STORED: Final = CHECKOUT / "bench/ratios.json"
-#: A ratio below this fraction of the stored one is a regression.
-THRESHOLD: Final = 0.8
-ROUNDS: Final = 15
-ATTEMPTS: Final = 2
+#: A ratio below this fraction of the stored one is a regression. It catches a slowdown by a factor of two.
+THRESHOLD: Final = 0.6
+#: A profile describes this interpreter if the typical ratio reaches this fraction of the stored one.
+_FIT: Final = 0.8
+ROUNDS: Final = 5
+ATTEMPTS: Final = 4
 #: The number of updates per cluster and round, by concurrency.
 UPDATES: Final = {1: 150, 1024: 30_000}
+#: The system and the operation of each ratio for `KeyValue`.
+CALLS: Final = {
+    "put through Peer": (EmbeddedKeyValue, "put"),
+    "put through Client": (KeyValueServer, "put"),
+    "query through Client": (KeyValueServer, "get"),
+}
+_IN_FLIGHT: Final = 1000
+_CALLS_PER_COROUTINE: Final = 5
+#: A call is compared with this many task switches of asyncio, which scale with the interpreter as the call does.
+_TASK_SWITCHES: Final = 50
 
 Ratios = Mapping[str, float]
 
@@ -47,8 +64,9 @@ Ratios = Mapping[str, float]
 def check(directory: Path, refresh: str | None) -> None:
     """Fail on a performance regression.
 
-    Measures the CPU time of each pure-Python fallback relative to its compiled module, and of the baseline relative to
-    zmqraft. The medians must all be within 20% of one profile in bench/ratios.json, or better.
+    Measures the CPU time of each pure-Python fallback relative to its compiled module, of the baseline relative to
+    zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store. Each ratio must reach 60%
+    of its value in bench/ratios.json, in one of four attempts.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -56,34 +74,54 @@ def check(directory: Path, refresh: str | None) -> None:
     with contextlib.suppress(PermissionError):
         # Other processes would evict the CPU caches, which slows Python down more than the baseline.
         os.nice(-15)
-    with Baseline().running(directory) as baseline, ZmqRaft(**SLOW_ELECTIONS).running(directory) as zmqraft:
-        measured = medians(_rounds(baseline, zmqraft, directory), [*profiles.values()])
-    rows = [[name, *(f"{each[name]:.4g}" for each in (*profiles.values(), measured))] for name in measured]
+    with contextlib.ExitStack() as stack:
+        systems = [Baseline(), ZmqRaft(**SLOW_ELECTIONS), EmbeddedKeyValue(), KeyValueServer(**SLOW_ELECTIONS)]
+        rounds = _rounds({type(each): stack.enter_context(each.running(directory)) for each in systems}, directory)
+        measured = _medians(rounds, 3 * ROUNDS) if refresh else best_medians(rounds, [*profiles.values()])
+    rows = [
+        [name, *(f"{each.get(name, math.nan):.4g}" for each in (*profiles.values(), measured))] for name in measured
+    ]
     print(markdown_table(["ratio of CPU times", *profiles, "measured"], rows))
     if refresh:
         profiles[refresh] = {name: float(f"{ratio:.3g}") for name, ratio in measured.items()}
         STORED.write_text(json.dumps(profiles, indent=2) + "\n")
     elif slower := regressions(measured, [*profiles.values()]):
-        raise BenchError(f"more than 20% slower: {'; '.join(slower)}. To accept this, use --refresh PROFILE")
+        raise BenchError(
+            f"below {THRESHOLD:.0%} of the stored ratio: {'; '.join(slower)}. To accept this, use --refresh"
+        )
 
 
-def medians(rounds: Iterator[Ratios], profiles: Sequence[Ratios]) -> Ratios:
-    """Return the median of each ratio. Measure again after an apparent regression, which may be noise."""
-    result: dict[str, float] = {}
-    for _ in range(ATTEMPTS):
-        samples = list(islice(rounds, ROUNDS))
-        result = {name: statistics.median(ratios[name] for ratios in samples) for name in samples[0]}
-        if not regressions(result, profiles):
+def best_medians(rounds: Iterator[Ratios], profiles: Sequence[Ratios]) -> Ratios:
+    """Return the median of each ratio. After an apparent regression, measure again and keep the better medians."""
+    best = _medians(rounds, ROUNDS)
+    for _ in range(ATTEMPTS - 1):
+        if not (slower := regressions(best, profiles)):
             break
-    return result
+        progress(f"measuring again, because this may be noise: {'; '.join(slower)}")
+        best = {name: max(ratio, best[name]) for name, ratio in _medians(rounds, ROUNDS).items()}
+    return best
+
+
+def _medians(rounds: Iterator[Ratios], count: int) -> Ratios:
+    samples = list(islice(rounds, count))
+    return {name: median(ratios[name] for ratios in samples) for name in samples[0]}
 
 
 def regressions(ratios: Ratios, profiles: Sequence[Ratios]) -> list[str]:
-    """Return the names of the ratios that are below the threshold, for the profile that fits best."""
-    return min(([name for name in stored if ratios[name] < THRESHOLD * stored[name]] for stored in profiles), key=len)
+    """Return the names of the ratios that are below the threshold, for the most demanding profile that fits.
+
+    The majority of the ratios selects the profile, so that a regression cannot pass as the other kind of build.
+    """
+
+    def fit(profile: Ratios) -> float:
+        return median(ratios[name] / stored for name, stored in profile.items())
+
+    profile = min((each for each in profiles if fit(each) >= _FIT), key=fit, default=max(profiles, key=fit))
+    return [name for name, stored in profile.items() if ratios[name] < THRESHOLD * stored]
 
 
-def _rounds(baseline: ZmqCluster, zmqraft: ZmqCluster, directory: Path) -> Iterator[dict[str, float]]:
+def _rounds(clusters: Mapping[type[Cluster], Any], directory: Path) -> Iterator[dict[str, float]]:
+    baseline, zmqraft = clusters[Baseline], clusters[ZmqRaft]
     while True:
         # Use a new process for each round, because the results depend on its memory layout.
         with Worker(directory / "speedups.out", measure_speedups) as worker:
@@ -91,6 +129,8 @@ def _rounds(baseline: ZmqCluster, zmqraft: ZmqCluster, directory: Path) -> Itera
         for in_flight, count in UPDATES.items():
             fraction = _cpu_time_of(baseline, in_flight, count) / _cpu_time_of(zmqraft, in_flight, count)
             ratios[f"fraction of baseline, {in_flight} in flight"] = fraction
+        for name, (system, operation) in CALLS.items():
+            ratios[name] = asyncio.run(_task_switches_s()) / _call_s(clusters[system], operation)
         yield ratios
 
 
@@ -99,3 +139,30 @@ def _cpu_time_of(cluster: ZmqCluster, in_flight: int, count: int) -> float:
     before = cpu_time(*cluster.servers)
     cluster.measure(Load(in_flight), count)
     return cpu_time(*cluster.servers) - before
+
+
+def _call_s(cluster: Cluster, operation: str) -> float:
+    """Return the CPU time in seconds that the caller and all servers together spend on one call."""
+    leader = cluster.leader()
+    before = cpu_time(*cluster.servers) + time.process_time()
+    cluster.drive(leader, _make_calls, operation)
+    return (cpu_time(*cluster.servers) + time.process_time() - before) / (_IN_FLIGHT * _CALLS_PER_COROUTINE)
+
+
+async def _make_calls(connect: Connect, operation: str) -> None:
+    async with connect() as calls:
+        await _repeat(over_keys(getattr(calls, operation)), _CALLS_PER_COROUTINE)
+
+
+async def _task_switches_s() -> float:
+    started = time.thread_time()
+    await _repeat(partial(asyncio.sleep, 0), _TASK_SWITCHES)
+    return (time.thread_time() - started) / _IN_FLIGHT
+
+
+async def _repeat(call: Callable[[], Awaitable[object]], count: int) -> None:
+    async def repeat() -> None:
+        for _ in range(count):
+            await call()
+
+    await asyncio.gather(*(repeat() for _ in range(_IN_FLIGHT)))

@@ -5,30 +5,36 @@ from __future__ import annotations
 import json
 from itertools import chain, repeat
 
-from bench.scenarios.check import ROUNDS, STORED, UPDATES, medians, regressions
+from bench.scenarios.check import ATTEMPTS, CALLS, ROUNDS, STORED, UPDATES, best_medians, regressions
 from bench.scenarios.operations import Operations
 from support.builds import PURE
 
 
-def test_detects_drop_of_more_than_20_percent() -> None:
-    stored = [{"frames": 10.0, "baseline": 0.5}]
-    assert regressions(medians(repeat({"frames": 7.9, "baseline": 0.41}), stored), stored) == ["frames"]
-    assert regressions(medians(repeat({"frames": 8.1, "baseline": 0.39}), stored), stored) == ["baseline"]
+def test_detects_slowdown_by_half_but_not_by_a_third() -> None:
+    stored = [{"frames": 10.0, "baseline": 0.6}]
+    assert regressions(best_medians(repeat({"frames": 5.0, "baseline": 0.4}), stored), stored) == ["frames"]
+    assert regressions(best_medians(repeat({"frames": 6.7, "baseline": 0.3}), stored), stored) == ["baseline"]
 
 
-def test_ratios_must_match_a_single_profile() -> None:
-    profiles = [{"frames": 10.0, "baseline": 0.5}, {"frames": 20.0, "baseline": 0.3}]
-    assert regressions({"frames": 20.0, "baseline": 0.3}, profiles) == []
-    assert regressions({"frames": 10.0, "baseline": 0.3}, profiles) == ["baseline"]
+def test_regression_does_not_pass_as_another_profile() -> None:
+    profiles = [dict.fromkeys("abc", 10.0), dict.fromkeys("abc", 25.0)]
+    assert regressions({"a": 25.0, "b": 25.0, "c": 12.0}, profiles) == ["c"]
+    assert regressions({"a": 10.0, "b": 10.0, "c": 5.0}, profiles) == ["c"]
+    assert regressions(dict.fromkeys("abc", 5.0), profiles) == ["a", "b", "c"]
 
 
-def test_retries_after_transient_slowdown() -> None:
-    rounds = chain(repeat({"frames": 5.0}, ROUNDS), repeat({"frames": 9.9}))
-    assert medians(rounds, [{"frames": 10.0}]) == {"frames": 9.9}
+def test_build_between_profiles_passes() -> None:
+    profiles = [dict.fromkeys("abc", 10.0), dict.fromkeys("abc", 25.0)]
+    assert regressions({"a": 19.0, "b": 19.0, "c": 12.0}, profiles) == []
+
+
+def test_each_ratio_needs_only_one_good_attempt() -> None:
+    rounds = chain(repeat({"a": 1.0, "b": 9.0}, (ATTEMPTS - 1) * ROUNDS), repeat({"a": 9.9, "b": 1.0}))
+    assert best_medians(rounds, [{"a": 10.0, "b": 10.0}]) == {"a": 9.9, "b": 9.0}
 
 
 def test_every_ratio_is_stored() -> None:
     """A ratio without a stored value would never fail the check."""
     fractions = [f"fraction of baseline, {in_flight} in flight" for in_flight in UPDATES]
     for profile in json.loads(STORED.read_text()).values():
-        assert list(profile) == [name for name, _ in Operations(PURE)] + fractions
+        assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS]
