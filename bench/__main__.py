@@ -22,6 +22,7 @@ from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
 from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory
+from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
 from bench.scenarios.soak import soak
 from bench.scenarios.subscribers import subscribers
@@ -47,6 +48,7 @@ cli = click.Group(
         memory,
         monitoring,
         profile,
+        scale,
         snapshot_latency,
         soak,
         subscribers,

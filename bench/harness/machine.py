@@ -19,8 +19,9 @@ def describe(directory: Path, rounds: int) -> str:
     """Return a Markdown paragraph about the test environment. Call it before the benchmark raises the load average."""
     model = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     cpu = model[1].strip() if model else platform.machine()
+    runs = f"Medians of {rounds} rounds" if rounds > 1 else "One round"
     return (
-        f"Medians of {rounds} rounds on {len(os.sched_getaffinity(0))} cores ({cpu}), "
+        f"{runs} on {len(os.sched_getaffinity(0))} cores ({cpu}), "
         f"Linux {platform.release()}, {file_system(directory)},\n"
         f"{platform.python_implementation()} {platform.python_version()}, libzmq {zmq.zmq_version()} "
         f"and zmqraft {zmqraft.__version__} ({BUILD}). Initial load average: {os.getloadavg()[0]:.2f}."

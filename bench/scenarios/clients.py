@@ -1,4 +1,4 @@
-"""Throughput of the Python clients."""
+"""Throughput of the Python clients of the raw log."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from statistics import median
 
 from bench.harness import machine
 from bench.harness.loadgen import Load
-from bench.harness.options import rounds_option, scenario, seconds_option
-from bench.harness.report import markdown_table, spread
+from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
+from bench.harness.report import DOCS, markdown_table, replace_table, spread
 from bench.systems.baseline import Baseline
 from bench.systems.zmqraft import ZmqRaft
 from zmqraft.asyncio import ZmqRaftClient
@@ -82,7 +82,8 @@ WORKLOADS: dict[str, Callable[[ZmqRaft, float], int]] = {
 @scenario
 @rounds_option(default=5)
 @seconds_option(default=2.0)
-def clients(directory: Path, rounds: int, seconds: float) -> None:
+@docs_option
+def clients(directory: Path, rounds: int, seconds: float, docs: bool) -> None:
     """Compare the Python clients with the baseline.
 
     The baseline is driven by the C++ load generator, with 1024 unbatched updates in flight. The last workload reads the
@@ -103,5 +104,7 @@ def clients(directory: Path, rounds: int, seconds: float) -> None:
     for name, samples in results.items():
         rates, fractions, cpu_us = zip(*samples, strict=True)
         rows.append([name, f"{median(rates):,.0f}", spread(fractions), f"{median(cpu_us):.1f} µs"])
-    print(markdown_table(["client", "operations/s", "fraction of baseline", "client CPU time"], rows))
-    print(f"\nBaseline: {median(baselines[1:]):,.0f} updates/s. {environment}")
+    table = markdown_table(["client", "operations/s", "fraction of baseline", "client CPU time"], rows)
+    print(text := f"{table}\n\nBaseline: {median(baselines[1:]):,.0f} updates/s.\n{environment}")
+    if docs:
+        replace_table(DOCS / "performance.md", text)

@@ -16,9 +16,9 @@ import click
 
 from bench.harness import machine
 from bench.harness.loadgen import SECRET
-from bench.harness.options import POSITIVE, rounds_option, scenario
+from bench.harness.options import POSITIVE, docs_option, rounds_option, scenario
 from bench.harness.processes import BenchError, Worker
-from bench.harness.report import markdown_table, progress
+from bench.harness.report import DOCS, markdown_table, progress, replace_table
 from bench.systems.zmqraft import Embedded, Member
 from support.process import resident_kib
 from zmqraft import KeyValue, Observer, Peer
@@ -201,14 +201,15 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
 @click.option("--seconds", type=click.FloatRange(0.1), default=180.0, help="Duration of the load.")
 @click.option("--in-flight", type=POSITIVE, default=1000, help="Number of concurrent calls.")
 @rounds_option(default=1)
-def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: int) -> None:
+@docs_option
+def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: int, docs: bool) -> None:
     """Measure a large key-value store against its goals, which are set for 1,000,000 keys.
 
     A client overwrites random keys, and an observer joins after a third of the time. For comparison, a cluster with
     1,000 keys gets the same load before and after that. Rounds are combined by their median, except that the slowest
     call, elections, snapshots and memory count at their worst.
     """
-    samples = []
+    environment, samples = machine.describe(directory, rounds), []
     for number in range(1, rounds + 1):
         samples.append(figures := _measure(directory, keys, seconds, in_flight))
         progress(f"round {number}: " + ", ".join(f"{k} {row.template.format(figures[k])}" for k, row in _ROWS.items()))
@@ -220,5 +221,7 @@ def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: in
         elif at_least is not None:
             goal, result = f"≥ {template.format(at_least)}", "met" if value >= at_least else "missed"
         lines.append([label, template.format(value), goal, result])
-    print(markdown_table([f"{keys:,} keys, {seconds:g} s", "zmqraft", "goal", "result"], lines))
-    print(f"\n{machine.describe(directory, rounds)}")
+    table = markdown_table([f"{keys:,} keys, {seconds:g} s", "zmqraft", "goal", "result"], lines)
+    print(text := f"{table}\n\n{environment}")
+    if docs:
+        replace_table(DOCS / "sizing.md", text)

@@ -108,7 +108,7 @@ class KeyValueServer(ZmqRaft):
 
 
 @contextlib.asynccontextmanager
-async def connect(urls: Sequence[str], timeout: float = 60.0) -> AsyncIterator[Calls]:
+async def connect(urls: Sequence[str]) -> AsyncIterator[Calls]:
     """Connect to a `KeyValue` store. The client finds the leader by itself."""
 
     async def watch(key: str) -> AsyncIterator[object]:
@@ -116,7 +116,7 @@ async def connect(urls: Sequence[str], timeout: float = 60.0) -> AsyncIterator[C
         await anext(changes)  # the current value
         return changes
 
-    async with aio.Client(urls, secret=SECRET, timeout=timeout) as client:
+    async with aio.Client(urls, secret=SECRET, timeout=60) as client:
         yield Calls(
             lambda key: client.apply(KeyValue.put, key, VALUE),
             lambda key: client.query(KeyValue.get, key),

@@ -14,7 +14,8 @@ import pytest
 from bench.__main__ import main
 from bench.harness.processes import python_environment
 from bench.harness.toolchain import missing_tools
-from bench.scenarios import compare
+from bench.scenarios import compare, scale
+from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
@@ -80,6 +81,21 @@ def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: p
     assert status == 0, errors
     assert re.search(rf"^\| {name} .* 0 of \d+ \|$", output, re.M)
     assert f">{name}</text>" in chart.read_text()
+
+
+def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
+    rows = "query threads locks watch flap dict"
+    status, output, errors = bench(f"goals {rows} --rounds 1 --seconds 0.1")
+    assert status == 0, errors
+    assert set(re.findall(r"^\| (\w+): [^|]*\| +\d", output, re.M)) == set(rows.split())
+
+
+def test_scale(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scale, "SETUPS", {"tiny": scale.Setup("tiny", 1, observers=1, clients=2, in_flight=2)})
+    status, output, errors = bench("scale --seconds 0.1")
+    assert status == 0, errors
+    assert re.search(r"^\| tiny +\| +[\d,]+/s \|.* MiB \| +0 \|", output, re.M)
 
 
 def test_usage_error_is_one_line(bench: Bench) -> None:

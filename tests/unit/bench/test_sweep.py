@@ -37,7 +37,16 @@ def test_reports_median_and_fraction_of_baseline() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "columns"), [("comparison", "system | latency"), ("performance", "in flight | baseline")]
+    ("name", "columns"),
+    [
+        ("comparison", "system | latency"),
+        ("performance", "benchmark | zmqraft"),
+        ("performance", "in flight | baseline"),
+        ("performance", "client | operations/s"),
+        ("sizing", "setup | writes"),
+        ("sizing", "1,000,000 keys, 180 s | zmqraft"),
+        ("sizing", "5,000,000 keys, 180 s | zmqraft"),
+    ],
 )
 def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None:
     page, new = tmp_path / "page.md", f"| {columns} |\n| --- | --- |\n| 1 | 2 |\n\nMeasured here."
