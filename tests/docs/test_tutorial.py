@@ -80,15 +80,18 @@ def has_address(host: str) -> bool:
 def test_commands_print_what_is_shown(tmp_path: Path) -> None:
     ports = dict(zip(("8000", "8047", "8050"), map(str, free_ports(3)), strict=True))
 
-    def with_free_ports(text: str) -> str:
+    def adapt(text: str) -> str:
+        """Use free ports, and a timeout that an overloaded machine can meet."""
+        text = re.sub(r"((?:Peer\.from_env|Client\.from_config)\(.*?)\)", rf"\1, timeout={WAIT_TIMEOUT_S})", text)
         return re.sub(rf"\b({'|'.join(ports)})\b", lambda match: ports[match[0]], text)
 
-    script = shutil.copytree(EXAMPLE, tmp_path / "examples/tickets") / "hosts.sh"
-    script.write_text(with_free_ports(script.read_text(encoding="utf-8")), encoding="utf-8")
+    example = shutil.copytree(EXAMPLE, tmp_path / "examples/tickets")
+    for file in (example / "hosts.sh", example / "app.py"):
+        file.write_text(adapt(file.read_text(encoding="utf-8")), encoding="utf-8")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     env = {"HOME": str(tmp_path), "PATH": path, "ZMQRAFT_TIMEOUT": str(WAIT_TIMEOUT_S), "no_proxy": "*"}
     with Process("sh", cwd=tmp_path, env=env, group=True) as shell:
-        for section in with_free_ports(PAGE).split("\n## "):
+        for section in adapt(PAGE).split("\n## "):
             server = None
             try:
                 for command, expected in steps(section):
