@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import json
-import random
-import threading
 from collections.abc import Iterator
 from decimal import Decimal
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import wait_for
+from support.tickets import EXAMPLE, Buyers, price_of
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "tickets"
 HOSTS = "abc"
 WORKERS = 2
 
@@ -64,25 +57,15 @@ MIGRATION: Edit = [
 ]
 
 
-def price_of(ticket: dict[str, Any]) -> Decimal:
-    return Decimal(ticket["price"]) if "price" in ticket else Decimal(ticket["cents"]) / 100
-
-
-class Service:
+class Service(Buyers):
     """Three hosts, and buyers that keep using them."""
 
     def __init__(self, cluster: ScriptCluster) -> None:
         self.cluster = cluster
         self.ports = dict(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
-        #: The acknowledged holds and payments, by seat.
-        self.held: dict[str, dict[str, Any]] = {}
-        self.sold: dict[str, dict[str, Any]] = {}
-        self.unexpected: list[object] = []
-        self.is_stopping = threading.Event()
+        super().__init__(lambda: [("127.0.0.1", port) for port in self.ports.values()] * WORKERS)
+        self.payment_statuses.add(500)  # while the typo is deployed
         self._releases = itertools.count()
-        self._seats = itertools.count()
-
-    # --- the operator -------------------------------------------------------------------------------------------------
 
     def release(self, *edits: Edit) -> str:
         """Write the example with edits to a new directory, and return its name."""
@@ -116,79 +99,14 @@ class Service:
             self.cluster.kill(host)
             self.start(release, host)
 
-    # --- the buyers ---------------------------------------------------------------------------------------------------
-
-    def request(self, host: str, method: str, path: str, key: str = "") -> tuple[int, Any]:
-        with contextlib.closing(HTTPConnection("127.0.0.1", self.ports[host], timeout=WAIT_TIMEOUT_S)) as connection:
-            connection.request(method, path, headers={"Idempotency-Key": key})
-            response = connection.getresponse()
-            return response.status, None if response.status == 500 else json.load(response)
-
-    def post(self, path: str, key: str = "") -> tuple[int, Any]:
-        """Retry on any host until there is a definite response."""
-        while not self.is_stopping.is_set():
-            with contextlib.suppress(OSError, HTTPException):
-                if (response := self.request(random.choice(HOSTS), "POST", path, key))[0] != 503:
-                    return response
-            self.is_stopping.wait(0.05)
-        return 503, None
-
-    def hold(self, user: str) -> tuple[str, int]:
-        seat = f"S{next(self._seats)}"
-        status, ticket = self.post(f"/seats/{seat}/hold?user={user}", seat)
-        if status == 200:
-            self.held[seat] = ticket
-        return seat, status
-
-    def pay(self, seat: str) -> int:
-        status, ticket = self.post(f"/seats/{seat}/payment?code={self.held[seat]['code']}")
-        if status == 200:
-            self.sold[seat] = ticket
-        return status
-
-    def keep_buying(self) -> None:
-        # The pause leaves CPU time for the hosts that are starting.
-        while not self.is_stopping.wait(0.05):
-            seat, status = self.hold(f"user{random.getrandbits(40)}")
-            # A hold that ran twice would find its own seat taken. A payment fails while the typo is deployed.
-            statuses = status, self.pay(seat) if status == 200 else 503
-            if statuses[0] not in (200, 503) or statuses[1] not in (200, 500, 503):
-                self.unexpected.append((seat, statuses))
-
-    def check(self, *, expects_sales: bool = True) -> dict[str, Any]:
-        """Wait for more traffic, check that every host has all that was acknowledged, and return the seats."""
-        progress = self.sold if expects_sales else self.held
-        count = len(progress)
-        wait_for(lambda: len(progress) >= count + 5, "more sales")
-        for host in HOSTS * WORKERS:
-            held, sold = dict(self.held), dict(self.sold)
-            status, sales = self.request(host, "GET", "/seats")
-            assert status == 200, sales
-            seats = sales["seats"]
-            for seat, ticket in (held | sold).items():
-                assert (seats[seat]["user"], seats[seat]["code"]) == (ticket["user"], ticket["code"])
-                assert seats[seat]["paid"] or seat not in sold
-                # Between the deploy and the upgrade, new code cannot show the price of an old ticket.
-                assert price_of(ticket) in (price_of(seats[seat]), 0)
-            assert Decimal(sales["revenue"]) == sum(price_of(ticket) for ticket in seats.values() if ticket["paid"])
-        assert self.unexpected == []
-        return seats
-
 
 @pytest.fixture
 def service(tmp_path: Path) -> Iterator[Service]:
     with ScriptCluster(tmp_path) as cluster:
         service = Service(cluster)
         service.start(service.release())
-        buyers = [threading.Thread(target=service.keep_buying) for _ in range(3)]
-        for buyer in buyers:
-            buyer.start()
-        try:
+        with service.buying():
             yield service
-        finally:
-            service.is_stopping.set()
-            for buyer in buyers:
-                buyer.join()
 
 
 def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:

@@ -19,10 +19,9 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from support.process import Process, run_checked
 from support.resolver import DOMAIN, Resolver
@@ -134,6 +133,17 @@ class NamespaceNetwork:
         """Run a command on a node, and return its output."""
         return run_checked(*self.prefix(node), *command)
 
+    @contextlib.contextmanager
+    def joined(self) -> Iterator[None]:
+        """Move this thread, and the threads and processes that it starts, to the network of the switch."""
+        with Path("/proc/thread-self/ns/net").open("rb") as original:
+            with Path(f"/proc/{self._switch_pid}/ns/net").open("rb") as switch:
+                _setns(switch)
+            try:
+                yield
+            finally:
+                _setns(original)
+
     def swap(self, one: str, other: str) -> None:
         """Move two stopped nodes to each other's machine, and update their records. Faults stay in place."""
         self._machines.update({one: self._machines[other], other: self._machines[one]})
@@ -242,16 +252,9 @@ class NamespaceNetwork:
         return ["nsenter", f"--net=/proc/{pid}/ns/net", f"--mount=/proc/{self._switch_pid}/ns/mnt"]
 
     def _socket(self, family: int, kind: int) -> socket.socket:
-        """Return a socket of the switch. Only a temporary thread enters its namespace."""
-
-        def create() -> socket.socket:
-            with Path(f"/proc/{self._switch_pid}/ns/net").open("rb") as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
-                    raise OSError(ctypes.get_errno(), "setns failed")
-            return socket.socket(family, kind)
-
-        with ThreadPoolExecutor(1) as pool:
-            return self._stack.enter_context(pool.submit(create).result())
+        """Return a socket of the switch."""
+        with self.joined():
+            return self._stack.enter_context(socket.socket(family, kind))
 
     def _repeat(self, step: Callable[[], None]) -> None:
         """Call a function in a loop, in its own thread, until the network is removed."""
@@ -290,6 +293,11 @@ class _RuleCut:
     def lift(self) -> None:
         for prefix in self._prefixes:
             run_checked(*prefix, "nft", "delete", "table", "ip", self._table)
+
+
+def _setns(namespace: BinaryIO) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+        raise OSError(ctypes.get_errno(), "setns failed")
 
 
 def _readable(sockets: list[socket.socket], timeout: float) -> list[socket.socket]:

@@ -1,0 +1,1 @@
+"""The deployment files in examples/tickets. These tests run only with `pytest tests/deploy`."""
