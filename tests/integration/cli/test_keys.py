@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
+from support.local_cluster import wait_for
 from support.process import running_peer
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
@@ -62,10 +63,15 @@ def test_spare_joins_and_leaves_by_id(tmp_path: Path) -> None:
         assert b"outdated file" not in run_command("doctor", "-c", config, "--json").stdout
         return [peer_id for peer_id, _ in json.loads(result.stdout)["peers"]]
 
-    with running_peer(config, "web-0"), running_peer(config, "web-1"), running_peer(config, "web-2") as spare:
-        spare.wait_logged("zmqraft member add -c FILE web-2")
-        assert change("add") == ["web-0", "web-1", "web-2"]
-        assert change("remove") == ["web-0", "web-1"]
+    def is_refused() -> bool:
+        return b"no response from web-2" in run_command("member", "add", "web-2", "-c", config, "--timeout", "2").stderr
+
+    with running_peer(config, "web-0"), running_peer(config, "web-1"):
+        wait_for(is_refused, "the refusal of a spare that is not running")
+        with running_peer(config, "web-2") as spare:
+            spare.wait_logged("zmqraft member add -c FILE web-2")
+            assert change("add") == ["web-0", "web-1", "web-2"]
+            assert change("remove") == ["web-0", "web-1"]
 
 
 def test_only_client_keys_are_authorized(tmp_path: Path) -> None:

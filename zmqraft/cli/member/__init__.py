@@ -117,7 +117,7 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
         change = _resolve_ids(MemberChange(current.peers, edit(current.peers)), cluster)
         if dry_run or not force:
             problems = _probe(change, client.request_log_info(), cluster)
-            if not force and (error := change.availability_error(problems)):
+            if not force and (error := change.availability_error(problems) or _absent_spare(change, problems, cluster)):
                 raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
             if dry_run:
                 _print_plan(as_json, current.leader_id, change, problems)
@@ -129,6 +129,14 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
     _print_members(as_json, result, added=change.added, removed=change.removed, index=index)
     notice(f"{change.describe()} (log index {index})")
     _check_config_file(cluster, change.after)
+
+
+def _absent_spare(change: MemberChange, problems: Mapping[str, str], cluster: ClusterAddress) -> str:
+    """Return a message if a new spare does not respond, or "". It may never start, but would enlarge the quorum."""
+    absent = [
+        spare.id for spare in cluster.spares if spare.id in dict(change.added) and problems[spare.id] == NO_RESPONSE
+    ]
+    return f"no response from {', '.join(absent)}, which must be running first" if absent else ""
 
 
 def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
