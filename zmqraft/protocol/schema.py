@@ -272,11 +272,11 @@ class Protocols:
         "url:string",
     )
     #: Extension: feature negotiation, which zmq-raft does not respond to. Clients send no arguments. Peers exchange
-    #: their run ids, which are random for each process.
+    #: their run ids, which are random for each process. A leader adds its URL.
     CAPABILITIES: Final = FramesProtocol(
         "Capabilities",
         constants.CAPABILITIES,
-        "peer_id:string? run_id:bytes?",
+        "peer_id:string? run_id:bytes? url:string?",
         # ``read_index`` is true if the peer supports READ_INDEX.
         "append_size_max:uint read_index:bool? run_id:bytes?",
     )

@@ -193,6 +193,17 @@ class TestRecovery:
             cluster.run_until(lambda: wiped.role == "follower")
             assert wiped.members == "123"
 
+    def test_leader_finds_peer_whose_list_names_only_former_members(self) -> None:
+        cluster, _ = running()
+        for peer_id in "45":
+            cluster.add(peer_id, "123").start()
+        cluster.change("345")
+        cluster.run(1.0)
+        cluster.crash("1", "2")
+        restart(wiped := cluster.peers["3"], wiped=True, peer_list="123")
+        cluster.run_until(lambda: wiped.role == "follower", 20.0)
+        assert (wiped.members, wiped.data) == ("345", [b"first"])
+
     def test_early_snapshot_excludes_edited_peer_list(self) -> None:
         """The state machine may still be far behind when the peer is admitted."""
         cluster, (_, wiped, _) = running()

@@ -32,7 +32,7 @@ REQUESTS = {
     "REQUEST_LOG_INFO": (b"%", b"secret"),
     "REQUEST_BROADCAST_URL": (b"*", b"secret"),
     "REQUEST_WEB_MONITOR_URL": (b"W", b"secret"),
-    "CAPABILITIES": (b"zmqraft", b"secret", "01", b"a run id"),
+    "CAPABILITIES": (b"zmqraft", b"secret", "01", b"a run id", "tcp://127.0.0.1:8047"),
     "COMMIT_NOTICE": (b"zmqraft.commit", b"secret", "id", 7, 1234),
     "EXTENDED_INSTALL_SNAPSHOT": (b"zmqraft.snapshot", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789", 4, ["02"]),
     "PING": (b"zmqraft.ping", b"secret", "01", 5, 77),

@@ -107,6 +107,8 @@ class Admission:
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
         self._spares = {spare.id: spare.url for spare in settings.spares}
+        # The URL of a leader that has contacted this peer while no other peer had responded, by id.
+        self._fallback: dict[str, str] = {}
         # The incarnations of the listed peers. Each must be confirmed in a poll round after `_founders_round`.
         self._founders: dict[str, str] = {}
         self._founders_round = 0
@@ -130,7 +132,7 @@ class Admission:
     @property
     def urls(self) -> dict[str, str]:
         """The peers to poll, by id: the listed peers, the spares, and the members that peers with data report."""
-        urls = dict(self._spares)
+        urls = self._fallback | self._spares
         for report in sorted(self._poller.reports.values(), key=lambda report: report.term):
             if report.term:
                 urls |= report.configuration.urls
@@ -145,6 +147,10 @@ class Admission:
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
         self._choose_cluster()
+        # The peer list may name only former members. It takes precedence, because the caller may be another cluster.
+        leader = self._identities.calling_leader
+        if leader is not None and not self._poller.reports and now >= self._started_at + REPORT_TTL:
+            self._fallback = dict([leader])
         grant = self._admit_as_initial_member() or self._admit_by_bootstrap(now) or self._admit_by_catch_up()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL

@@ -15,6 +15,9 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from zmqraft.errors import ConfigurationError, RemoteProtocolError, shown
+from zmqraft.protocol.url import parse_url
+
 logger = logging.getLogger(__name__)
 
 #: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
@@ -104,6 +107,8 @@ class Identities:
         #: that this peer sees. Until then, initial members may disagree on it.
         self.is_bound = cluster_id is not None
         self.run_id = run_id
+        #: The id and URL of the last leader that has contacted this peer before its admission.
+        self.calling_leader: tuple[str, str] | None = None
         self._digest = _digest(peer_id)
         self._peers: OrderedDict[str, _Peer] = OrderedDict()
 
@@ -175,6 +180,15 @@ class Identities:
         peer.is_zmqraft = run_id is not None
         if run_id:
             self._observe_run(peer_id, peer, run_id, is_response=is_response)
+
+    def observe_leader(self, peer_id: str, url: str) -> None:
+        """Record the URL from a leader's request, or raise RemoteProtocolError if it is invalid."""
+        if not peer_id or len(peer_id) + len(url) > _NAMES_SIZE_MAX:
+            return
+        try:
+            self.calling_leader = (peer_id, parse_url(url))
+        except ConfigurationError:
+            raise RemoteProtocolError(f"the leader's url is invalid: {shown(url)}") from None
 
     def _peer(self, peer_id: str) -> _Peer:
         peer = self._peers.setdefault(peer_id, _Peer())

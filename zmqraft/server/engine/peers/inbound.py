@@ -250,11 +250,13 @@ class InboundRpcs:
         return self._raft.step_heartbeat(leader_id, term, now)
 
     def _capabilities(self, frames: Sequence[bytes]) -> list[bytes]:
-        _, _, peer_id, run_id = Protocols.CAPABILITIES.decode_request(frames)
+        _, _, peer_id, run_id, url = Protocols.CAPABILITIES.decode_request(frames)
         encode = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
             return encode(self._limits.append_size_max, True)
         if peer_id != self._raft.id:
+            if url is not None and not self._raft.is_admitted:
+                self._identities.observe_leader(peer_id, url)
             self._identities.observe(peer_id, run_id, is_response=False)
         return encode(self._limits.append_size_max, True, self._identities.run_id)
 

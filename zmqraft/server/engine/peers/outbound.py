@@ -487,7 +487,9 @@ class OutboundRpcs:
 
     def _query_capabilities(self, peer: RemotePeer, now: float, *, keep: bool = False) -> LinkAction:
         peer.record_capabilities_request(now)
-        request = self._encode(Protocols.CAPABILITIES, self._raft.id, self._identities.run_id)
+        raft = self._raft
+        url = [raft.configuration.urls[raft.id]] if raft.is_leader and raft.id in raft.configuration else []
+        request = self._encode(Protocols.CAPABILITIES, raft.id, self._identities.run_id, *url)
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *request], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
