@@ -1,6 +1,4 @@
 # Three peers on one machine. See docs/deployment.md, "Docker Compose".
-name: tickets
-
 x-peer: &peer
   build:
     context: ../..

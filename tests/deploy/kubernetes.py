@@ -137,7 +137,12 @@ class Pod:
             options += ["--setenv", name, value]
         user = f"--reuid {security['runAsUser']} --regid {security['runAsGroup']} --groups {security['fsGroup']}"
         privileges = "--no-new-privs --bounding-set=-all --inh-caps=-all"
-        return [*cluster.network.prefix(self.machine), *_BWRAP.split(), *options, *f"setpriv {user} {privileges}".split()]
+        return [
+            *cluster.network.prefix(self.machine),
+            *_BWRAP.split(),
+            *options,
+            *f"setpriv {user} {privileges}".split(),
+        ]
 
     def _supervise(self) -> None:
         kinds = ["startupProbe"]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from support.process import run_checked, run_process
 from support.tickets import EXAMPLE
@@ -20,8 +20,8 @@ def test_kubernetes_manifest(options: list[str]) -> None:
 
 
 def test_compose_file() -> None:
-    output = run_checked("docker-compose", "config", "--format", "json", cwd=EXAMPLE, env={"KEYS_UID": "1000"})
-    for name, service in json.loads(output)["services"].items():
+    output = run_checked("docker-compose", "config", cwd=EXAMPLE, env={"KEYS_UID": "1000"})
+    for name, service in yaml.safe_load(output)["services"].items():
         assert service["environment"]["ZMQRAFT_ID"] == name
         assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
 
