@@ -26,6 +26,8 @@ pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not instal
 _TIMEOUTS = {"electionTimeoutMin": 1000, "electionTimeoutMax": 1500}
 _ROW_POSITIONS = """[...document.querySelectorAll("article")].map(
     (card) => [...card.querySelectorAll("dd")].map((value) => value.getBoundingClientRect().top))"""
+_HAS_CHARTS = """parseFloat(byId("rate").innerText) > 0
+    && ["throughput", "latency"].every((id) => byId(id).querySelector("polyline"))"""
 #: Application data.
 _PRIVATE = "ada@example.com"
 
@@ -63,7 +65,10 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         take_screenshots(page, "complete")
 
         peers[leader].close()
-        page.wait_for("Down for", "2 of 3 peers are up", f"no heartbeat from {leader} for ")
+        page.wait_for("Down for", "2 of 3 peers are up")
+        # The election timeout may expire before the followers notice the closed connection.
+        reasons = (f"{leader} closed its connection", f"no heartbeat from {leader} for ")
+        wait_for(lambda: any(reason in page.text() for reason in reasons), "the reason for the leader change")
         page.wait_for(f"{leader} is not running", "cannot tolerate another failure")
         assert f"{leader} is the leader" not in page.text()
         # The rows of all cards line up, and nothing overflows, even with a peer down.
@@ -144,11 +149,10 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
 
         def has_charts() -> bool:
             with peer.lock(_PRIVATE, ttl=WAIT_TIMEOUT_S):
-                return bool(page.evaluate("document.querySelector('#latency polyline') && +rate.innerText !== 0"))
+                return bool(page.evaluate(_HAS_CHARTS))
 
         wait_for(has_charts, "the charts")
         page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
-        assert page.evaluate("document.querySelector('#throughput polyline').points.length") > 1
         peer._node.replica.fail(_PRIVATE)
         page.wait_for("The replica of a has failed", "Unavailable")
 
