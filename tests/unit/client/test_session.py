@@ -510,6 +510,19 @@ class TestUnresponsiveLeader:
         assert len(driver.polled) <= 10
         assert driver.session.counters.searches == 0
 
+    def test_slow_leader_gets_longer_to_answer_probe(self) -> None:
+        """Polls need new connections, which cost an overloaded machine far more than the requests do."""
+        driver = ready("1")
+        driver.auto_reply_probes = True
+        driver.update()
+        message = driver.read_one(b"=")
+        driver.advance(0.2)
+        driver.committed(message, 2)
+        driver.auto_reply_probes = False
+        driver.update()
+        driver.advance(TIMEOUT_S - TICK)
+        assert driver.session.poll_urls == ()
+
     def test_polling_stops_after_reply(self) -> None:
         driver = ready("1")
         driver.update()

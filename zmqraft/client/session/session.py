@@ -801,12 +801,15 @@ class ClientSession:
 
     def _poll_for_leader(self, now: float) -> None:
         """Probe the leader. If a probe is already outstanding, poll the next of the other peers."""
+        delay_s = self._poll_interval_s
         if self._probes or now < self._extended_until or self._refused_at is not None:
             self.poll_urls = tuple(url for url in self._peers.urls if url != self.url)[:_POLLED_PEERS_MAX]
             self._poll = [_POLL_ID, *_Probe(self.secret).frames[1:]]
         else:
             self._check_leader(now)
-        self._poll_at = now + self._poll_interval_s
+            # The probe waits in the same queue as the requests.
+            delay_s = max(delay_s, self._poll_delay_s / 2)
+        self._poll_at = now + delay_s
 
     def _retransmit(self, request: Request, now: float) -> None:
         self.counters.retransmits += 1
