@@ -174,6 +174,28 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
     ], done.stderr
 
 
+def test_authenticated_clients_do_not_count_as_flood(tmp_path: Path) -> None:
+    """With many clients, a new one that was slow to send its first message was evicted, and had to start over."""
+    done = run_python(
+        f"""{_PRELUDE}
+limits._OVERLOAD_MIN, limits._SAMPLE_SIZE = 10, 1000
+with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+    port = router.bind_to_random_port("tcp://127.0.0.1")
+    with limits.track_listener(router, closed := Counter()):
+        for dealer in (dealers := [context.socket(zmq.DEALER) for _ in range(20)]):
+            dealer.connect(f"tcp://127.0.0.1:{{port}}")
+            dealer.send(b"request")
+            limits.mark_authenticated(source_of(router.recv_multipart(copy=False)[1]))
+        (slow := socket.create_connection(("127.0.0.1", port))).recv(10)
+        time.sleep(0.2)  # longer than the authentication timeout
+        print(limits.limit_connections(), closed)
+        context.destroy(0)
+""",
+        tmp_path,
+    )
+    assert done.stdout == "False Counter()\n", done.stderr
+
+
 def test_evicts_endless_message(tmp_path: Path) -> None:
     """Clients that complete their messages are not limited, nor are those of a busy peer in the same process."""
     done = run_python(

@@ -41,7 +41,8 @@ with contextlib.suppress(ImportError):
 
 #: The descriptor limit to request from the system, and the maximum number of connections per process.
 _CONNECTIONS_MAX = 8192
-#: Approximate number of connections above which `_AUTH_TIMEOUT_MS` is enforced. Each connection uses up to 24 KB.
+#: Approximate number of connections that may exceed `_AUTH_TIMEOUT_MS`, as when all clients come to a new leader at
+#: once. Each connection uses up to 24 KB.
 _OVERLOAD_MIN = 512
 _AUTH_TIMEOUT_MS = 100
 #: The number of descriptors that `limit_connections` samples, which takes about a millisecond.
@@ -426,14 +427,14 @@ def limit_connections() -> bool:
     count = len(descriptors) * len(scores) / len(sample)
     if count > _CONNECTIONS_MAX:
         _evict_idle()
-    if count <= _OVERLOAD_MIN:
-        return False
     expired = [
         descriptor for descriptor, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS
     ]
+    if len(descriptors) * len(expired) / len(sample) <= _OVERLOAD_MIN:
+        return False
     for descriptor in expired:
         disconnect(descriptor, "too many connections")
-    return bool(expired)
+    return True
 
 
 def raise_descriptor_limit() -> None:
