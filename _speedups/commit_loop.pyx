@@ -60,7 +60,7 @@ cdef enum:
     # `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats.
     SKIPPED_FRAMES_MAX = 256 * 1024
     # The base-2 logarithm of the capacity of the cache of authenticated connections.
-    SEEN_BITS = 10
+    SEEN_BITS = 14
 
 cdef bytes _OK = b"\x01"
 

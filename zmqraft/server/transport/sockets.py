@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of messages read from the ROUTER per iteration, so that a flood cannot delay heartbeats.
 _DRAIN_MAX = 4096
+#: The same for the leader of an exclusive state machine, whose requests take a hundred times as long as updates.
+_EXCLUSIVE_DRAIN_MAX = 256
 #: Number of malformed messages per `_LIMITS_INTERVAL` at which a client is disconnected.
 _MALFORMED_MAX = 16
 #: Maximum number of replies queued for a slow client. Further replies are dropped, and the client retries.
@@ -235,10 +237,11 @@ class PeerSockets:
         # On a leader, `Intake` consumes updates without returning them here.
         has_work = engine.raft.is_leader
         allows = None if access is None else access.allows
+        count_max = _EXCLUSIVE_DRAIN_MAX if engine.is_exclusive and engine.raft.is_leader else _DRAIN_MAX
         while True:
             now, wall_seconds = time.monotonic(), time.time()
             intake = engine.open_intake(now, wall_seconds)
-            requests = intake.drain(self.router, _DRAIN_MAX, self._message_size_max, allows)
+            requests = intake.drain(self.router, count_max, self._message_size_max, allows)
             for identity, descriptor in intake.new_connections:
                 limits.mark_authenticated(descriptor, identity)
             if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:

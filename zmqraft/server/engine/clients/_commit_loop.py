@@ -43,7 +43,7 @@ _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
 #: compiled module skips more in the same time.
 _SKIPPED_FRAMES_MAX = 16 * 1024
 #: Capacity of the cache of authenticated connections.
-_SEEN_MAX = 1024
+_SEEN_MAX = 16384
 _encode = Protocols.REQUEST_UPDATE.encode_response
 _ACCEPTED = _encode(True)
 
