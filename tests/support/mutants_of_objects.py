@@ -8,6 +8,7 @@ from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import executor, manifests, migration
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor
+from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import Leader
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.messages import Status
@@ -135,7 +136,13 @@ OBJECTS = (
     Mutant(
         "objects: a failed command keeps its writes",
         "",
-        both(*(changed(Executor, name, "outcome.error is None", "True") for name in ("_run_batch", "_run_command"))),
+        changed(Executor, "_run_command", "outcome.error is None", "True"),
+    ),
+    RareMutant(
+        "objects: the failed last call of a series keeps its writes",
+        "",
+        changed(Invoker, "transact_series", "last if outcome.error is None else previous", "last"),
+        "unit/replicated/test_executor.py::test_failure_in_series_affects_only_its_call",
     ),
     Mutant(
         "objects: an endless command is never aborted",

@@ -14,6 +14,7 @@ import pytest
 from support.executors import WRITER, Leader
 from zmqraft import Replicated, command
 from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError
+from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.node import sessions
 from zmqraft.replicated.node.executor import Executor, Proposal, Request
@@ -119,6 +120,32 @@ def test_skips_rest_of_batch_with_large_results() -> None:
     batch = Commands(leader.request(OpenSession())[1], 1, None, [leader.invocation(account.dump, 600_000)] * 4)
     assert [result[:1] for result in leader.request(batch)[1]] == [RETURNED, RETURNED, SKIPPED, SKIPPED]
     assert account.balance == 2
+
+
+def test_failure_in_series_affects_only_its_call() -> None:
+    leader = Leader(account := Account())
+    # A timer is written at once, and the second delay raises after that.
+    calls = [leader.invocation(account.schedule, delays) for delays in ([1], [2], [3, None], [4], [5, None], [6, None])]
+    _, results = leader.request(Commands(leader.request(OpenSession())[1], 1, None, calls))
+    assert [result[:1] == RETURNED for result in results] == [True, True, False, True, False, False]
+    assert leader.store.space(timers.TIMERS).length == 3
+    assert [each.revision for each in leader.transactions()[-3:]] == [account.revision - back for back in (2, 1, 0)]
+    assert leader.services.invoker.status()["commands"]["Account.schedule"].items() >= {"calls": 6, "failed": 3}.items()
+
+
+def test_abort_in_series_affects_only_running_call() -> None:
+    leader = Leader(account := Account())
+    calls = [leader.invocation(account.add, amount) for amount in (1, 10, -100, 1000)]
+    batch = Commands(leader.request(OpenSession())[1], 1, None, calls)
+    leader.executor.inbox.append(Request(batch, Caller("", "test", KeyRole.PEER), None, print, 0))
+    steps, outcome = leader.executor.steps(), None
+    while isinstance(step := steps.send(outcome), Job):
+        # A call that fails stands for one that never ends.
+        outcome = Aborted("") if (ending := step.function()).error else ending
+    results = leader.proposals[-1].responses[0][2]
+    assert [result[:1] == RETURNED for result in results] == [True, True, False, True]
+    assert "aborted after 5 s" in str(decode_refusal(results[2]))
+    assert account.balance == 1011
 
 
 def test_pauses_while_too_much_is_uncommitted() -> None:

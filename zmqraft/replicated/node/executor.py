@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -282,23 +284,35 @@ class Executor:
         results: list[bytes] = []
         now = self._services.now
         deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
-        context, transact, invoke = self._context(caller), self._services.invoker.transact, Transaction.invoke
-        for name, key, arguments in batch.calls:
-            if results and (self._size >= capacity or now() >= deadline):
-                break
-            if key is not None or (target := self._ready.get(name)) is None:
-                result = yield from self._call(name, key, arguments, caller)
-            else:
-                # The fast path of `_call`.
-                definition, path, method = target
-                transaction = Transaction(definition, self._spaces, context, self._revision + 1)
-                outcome = yield from transact(name, transaction, invoke, (path, method, arguments))
-                if outcome.error is None:
-                    self._commit(transaction, outcome.record)
-                result = outcome.result
-            results.append(result)
-            capacity -= len(result)
-        return results + [SKIPPED] * (len(batch.calls) - len(results))
+        for (name, key), group in groupby(batch.calls, itemgetter(0, 1)):
+            calls = [arguments for _, _, arguments in group]
+            while calls:
+                if results and (self._size >= capacity or now() >= deadline):
+                    return results + [SKIPPED] * (len(batch.calls) - len(results))
+                if len(calls) > 1 and key is None and name in self._ready:
+                    new = yield from self._run_series(name, calls, caller, deadline, capacity - self._size)
+                else:
+                    new = [(yield from self._call(name, key, calls[0], caller))]
+                results += new
+                capacity -= sum(map(len, new))
+                del calls[: len(new)]
+        return results
+
+    def _run_series(
+        self, name: str, calls: list[bytes], caller: Caller, deadline: float, size_max: int
+    ) -> Steps[list[bytes]]:
+        """Run at least the first of several calls of a command, and return their results."""
+        target = self._ready[name]
+        first = Transaction(target.definition, self._spaces, self._context(caller), self._revision + 1)
+        outcomes, last = yield from self._services.invoker.transact_series(
+            name, target, first, tuple(calls), deadline, size_max
+        )
+        if last is not None:
+            self._commit(last, None)
+        records = [outcome.record for outcome in outcomes if outcome.record is not None]
+        self._records += records
+        self._size += sum(map(len, records))
+        return [outcome.result for outcome in outcomes]
 
     def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller) -> Steps[bytes]:
         if key is not None:

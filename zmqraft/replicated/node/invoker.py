@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import logging
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from types import TracebackType
@@ -30,6 +30,8 @@ _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 _LARGE_SCAN_COUNT: Final = 1000
 #: The time limit of a timer whose command has recently exceeded the full one, in seconds.
 _SUSPECT_TIMEOUT: Final = 0.1
+#: Seconds after which a series of calls starts no further one.
+_SERIES_SECONDS: Final = 0.002
 #: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
 _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
@@ -113,8 +115,57 @@ class Invoker:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
         started_at = now()
         ending = yield Job(partial(self._run_transaction, name, transaction, function, args, is_bulk), timeout)
-        seconds = now() - started_at
-        if seconds >= limits.slow_command and not is_bulk and name not in self._causes:
+        return self._conclude(name, transaction, ending, now() - started_at, is_bulk, is_suspect)
+
+    def transact_series(
+        self, name: str, target: Target, first: Transaction, calls: Sequence[bytes], deadline: float, size_max: int
+    ) -> Steps[tuple[list[Outcome], Transaction | None]]:
+        """Run calls of one command in a single job, which costs less than a job for each. ``calls`` are the arguments.
+
+        Each transaction continues from the previous one. The series ends early after a failure, at the deadline, or
+        once its records and results have ``size_max`` bytes. So only its last call can fail, be slow or be aborted.
+
+        Returns:
+            The outcomes of the calls that were run, and the last transaction that has succeeded.
+        """
+        now, outcomes = self._now, list[Outcome]()
+        started_at = now()
+        deadline = min(deadline, started_at + min(_SERIES_SECONDS, self._limits.slow_command))
+        # One value, because an abandoned thread may replace it at any time: the number of finished calls, the last of
+        # their transactions, the running one, and its start.
+        progress: tuple[int, Transaction | None, Transaction, float] = (0, None, first, started_at)
+
+        def run() -> Outcome:
+            nonlocal progress
+            (definition, path, method), invoke, context = target, Transaction.invoke, first.context
+            transaction, count, size = first, 0, 0
+            while True:
+                outcome = self._run_transaction(name, transaction, invoke, (path, method, calls[count]), False)
+                count, size = count + 1, size + len(outcome.result) + len(outcome.record or b"")
+                if outcome.error is not None or count == len(calls) or size >= size_max or (at := now()) >= deadline:
+                    return outcome
+                transaction.close()
+                outcomes.append(outcome)
+                following = Transaction(definition, transaction.spaces, context, transaction.revision + 1)
+                progress, transaction = (count, transaction, following, at), following
+
+        ending = yield Job(run, self._limits.command_timeout + _SERIES_SECONDS)
+        count, previous, last, last_started_at = progress
+        outcome = self._conclude(name, last, ending, now() - last_started_at, False, False)
+        self._counters[name].calls += count
+        self._counters[name].seconds += last_started_at - started_at
+        return [*outcomes[:count], outcome], last if outcome.error is None else previous
+
+    def _conclude(
+        self,
+        name: str,
+        transaction: Transaction,
+        ending: Outcome | Aborted,
+        seconds: float,
+        is_bulk: bool,
+        is_suspect: bool,
+    ) -> Outcome:
+        if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
         transaction.close()
         if is_suspect and isinstance(ending, Aborted):
