@@ -66,6 +66,18 @@ def test_appends_at_the_returned_indexes(size: int) -> None:
         assert (len(peer.log.request_index), peer.log.prune_index) == (0, last + 3)
 
 
+@pytest.mark.parametrize("is_handed_over", [False, True])
+def test_skips_iteration_for_request_handed_to_another_thread(is_handed_over: bool) -> None:
+    cluster, (leader, *_) = exclusive()
+    in_peer(leader, lambda: None)
+    ticks: list[float] = []
+    machine(leader).on_tick = lambda: ticks.append(cluster.now)
+    leader.running._on_request = lambda *_: is_handed_over
+    cluster.request(leader.id, b"\1", [OBJECT_CALL, SECRET, b"a"])
+    cluster.run(0.0)
+    assert len(ticks) == (0 if is_handed_over else 1)
+
+
 @pytest.mark.parametrize("hook", ["after_apply", "on_tick"])
 def test_iterates_promptly_after_work_queued_late_in_an_iteration(hook: str) -> None:
     # Without followers, no response or heartbeat triggers the next iteration.

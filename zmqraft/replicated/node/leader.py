@@ -229,7 +229,7 @@ class Leader:
 
     def _start_executor(self) -> None:
         def propose(proposal: Proposal) -> None:
-            self._peer.call_soon(partial(self._append, executor, proposal))
+            self._peer.call_soon(partial(self._append, executor, proposal), iterate=False)
 
         executor = Executor(self._services, self.term, self._appended_store, self._clock, propose)
         executor.members = self._members
@@ -260,6 +260,7 @@ class Leader:
     def _append(self, executor: Executor, proposal: Proposal) -> None:
         if self._executor is None or self._executor[0] is not executor:
             return
+        self._engine.needs_iteration = True
         index = self._engine.append_local(self.term, proposal.payloads)
         if index is None:
             self._discard_speculation()

@@ -8,7 +8,6 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -124,7 +123,12 @@ class Member(ExclusiveStateMachine):
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
-        self._peer.call_soon(partial(self._dispatch, Request(operation, self._own_caller, None, reply, 0)))
+
+        def dispatch() -> None:
+            if not self._dispatch(Request(operation, self._own_caller, None, reply, 0)):
+                self._peer.engine.needs_iteration = True
+
+        self._peer.call_soon(dispatch, iterate=False)
 
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
@@ -230,12 +234,12 @@ class Member(ExclusiveStateMachine):
 
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
-    ) -> None:
+    ) -> bool:
         operation = decode_request(message_type, frames)
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
-        self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+        return self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
 
     def on_leader_change(self) -> None:
         engine, raft = self._peer.engine, self._peer.engine.raft
@@ -285,13 +289,16 @@ class Member(ExclusiveStateMachine):
         """Whether a request can be served or redirected."""
         return self._leader is not None or self._peer.engine.raft.known_leader_id not in (None, self._id)
 
-    def _dispatch(self, request: Request) -> None:
+    def _dispatch(self, request: Request) -> bool:
+        """Handle a request. Return whether it was only handed to the executor."""
         if self._leader is not None:
             self._leader.receive(request)
-        elif self._is_settled:
+            return isinstance(request.operation, Commands)
+        if self._is_settled:
             self._reject(request, Status.NOT_LEADER)
         else:
             self._hold(request, Status.NOT_LEADER)
+        return False
 
     def _hold(self, request: Request, status: Status) -> None:
         """Keep a request until the next leader is known, which saves the caller a search and its delays."""

@@ -72,9 +72,9 @@ _FAST_PATH_TYPES = {
 #: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
 _OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
-MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], None]
-#: Handler for requests to an exclusive state machine. Like `MessageHandler`, with the caller as the last argument.
-RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], None]
+MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], object]
+#: Handler for requests to an exclusive state machine. See `ExclusiveStateMachine.on_request`.
+RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], bool | None]
 
 
 class Changes(NamedTuple):
@@ -372,7 +372,8 @@ class Engine:
 
         ``caller`` is the identity of the connection, or None if its key has just been revoked.
 
-        Returns whether an iteration is needed. After an idle heartbeat, the host only has to send the reply.
+        Returns whether an iteration is needed. After an idle heartbeat, the host only has to send the reply. After a
+        request that the state machine has handed to another thread, there is nothing to do.
         """
         self._is_synced = False
         raft, commit_index = self.raft, self.raft.commit_index
@@ -381,7 +382,8 @@ class Engine:
             self._clients.replies.append(reply)
         else:
             try:
-                self._dispatch(frames, entries, now, caller)
+                if self._dispatch(frames, entries, now, caller):
+                    return not self.fast_path.is_idle(now)
             except RemoteProtocolError as error:
                 self._drop("malformed message", error)
                 self.malformed[frames[0]] += 1
@@ -396,10 +398,11 @@ class Engine:
             or raft.is_leader
         )
 
-    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> None:
+    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> bool:
+        """Handle a message. Return whether the state machine has handed it to another thread."""
         if len(frames) == 1:
             self._drop("oversized message", None)
-            return
+            return False
         if len(frames) < _FRAMES_MIN:
             raise RemoteProtocolError(f"the message has {len(frames)} frames, but needs at least {_FRAMES_MIN}")
         identity, message_id, message_type, secret = frames[:_FRAMES_MIN]
@@ -418,10 +421,9 @@ class Engine:
         elif self._on_request is not None and message_type in constants.OBJECT_TYPES:
             if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _OBJECT_FRAMES_MAX:
                 raise RemoteProtocolError(f"a message of type {message_type!r} cannot have {len(frames)} frames")
-            if caller is None:
-                self._drop("not allowed", None)
-            else:
-                self._pass_on(self._on_request, frames, caller)
+            if caller is not None:
+                return bool(self._pass_on(self._on_request, frames, caller))
+            self._drop("not allowed", None)
         elif message_type in constants.OBJECT_TYPES:
             self.deny(frames[:3], f"the cluster of {self.raft.id} has no replicated objects; check the addresses")
         elif message_type == constants.BOOTSTRAP:
@@ -439,19 +441,21 @@ class Engine:
             if self._on_message is None:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
+        return False
 
-    def _pass_on(self, handler: Callable[..., None], frames: Sequence[bytes], *arguments: object) -> None:
+    def _pass_on(self, handler: Callable[..., object], frames: Sequence[bytes], *arguments: object) -> object:
         """Pass a message to a handler of the host, unless its sender has too many unread replies."""
         identity, message_id, message_type = frames[:3]
         # The status is exempt from flow control: it is small, and operators need it most during an incident.
         if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
             try:
-                handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
+                return handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
             except RemoteProtocolError as error:
                 # Not counted against the client, because the state machine may be at fault.
                 self._drop("malformed message", error)
         else:
             self._drop("too many unread replies", None)
+        return None
 
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""

@@ -6,7 +6,7 @@ Its entries are valid only after the entries from which they were computed. It t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
@@ -43,6 +43,12 @@ class ExclusiveHandle(PeerHandle, Protocol):
 
     def in_peer_thread(self) -> bool:
         """Return whether the caller runs in the peer's thread."""
+
+    def call_soon(self, callback: Callable[[], None], *, iterate: bool = True) -> None:
+        """Schedule ``callback`` in the peer's thread.
+
+        Without ``iterate``, an iteration follows only if the callback sends a reply or sets `Engine.needs_iteration`.
+        """
 
     def compact(self, *, force: bool = False) -> Future[int]:
         """See `ZmqRaft.compact`."""
@@ -82,8 +88,13 @@ class ExclusiveStateMachine(StateMachineBase):
 
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
-    ) -> None:
-        """Like `on_message`, for `constants.OBJECT_TYPES`. There are one or two ``frames``."""
+    ) -> bool | None:
+        """Like `on_message`, for `constants.OBJECT_TYPES`. There are one or two ``frames``.
+
+        Returns:
+            True if the request was only handed to another thread. The peer then skips its iteration and `tick`, which
+            would compete with that thread for the GIL.
+        """
 
     def on_leader_change(self) -> None:
         """Handle a change of the role, the term, the known leader, the configuration or the links."""

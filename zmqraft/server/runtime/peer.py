@@ -302,9 +302,14 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Return whether the caller runs in the peer's thread."""
         return threading.current_thread() is self._thread
 
-    def call_soon(self, callback: Callable[[], None]) -> None:
-        """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first."""
-        self._host.call_soon(callback)
+    def call_soon(self, callback: Callable[[], None], *, iterate: bool = True) -> None:
+        """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first.
+
+        Args:
+            callback: The function to call.
+            iterate: Whether a loop iteration must follow, including the maintenance of the peer.
+        """
+        self._host.call_soon(callback, iterate)
 
     def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
         """Reply to a client message that the state machine received.
@@ -563,9 +568,9 @@ class _PeerThread:
         #: A copy for other threads, which must not read the request index concurrently.
         self.prune_index = log.prune_index
 
-    def call_soon(self, callback: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None], iterate: bool = True) -> None:
         self._calls.append(callback)
-        self.wake()
+        self.wake(iterate)
 
     def in_helper_thread(self) -> bool:
         """Return whether the caller runs in a thread that calls the application, and that the shutdown joins."""
@@ -580,9 +585,10 @@ class _PeerThread:
         else:
             self.call_soon(lambda: self._messages.append(message))
 
-    def _run_callbacks(self) -> bool:
+    def _run_callbacks(self, iterate: bool) -> bool:
         """Run the scheduled callbacks. Return whether clients now require a full iteration."""
-        self._next_tick = -math.inf
+        if iterate or self._exclusive is None:
+            self._next_tick = -math.inf
         for _ in range(len(self._calls)):
             self._calls.popleft()()
         return self.engine.has_client_work or len(self._messages) > 0
@@ -658,10 +664,13 @@ class _PeerThread:
 
     def _on_message(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller | None = None
-    ) -> None:
+    ) -> bool | None:
         """Respond to a status request, or pass a message to the state machine. Only object requests have a ``caller``.
 
         Unexpected exceptions do not stop the peer, because any client with the secret could trigger them.
+
+        Returns:
+            The result of `ExclusiveStateMachine.on_request`, or None.
 
         Raises:
             RemoteProtocolError: The message must be dropped.
@@ -672,11 +681,11 @@ class _PeerThread:
                 self.send_soon(route, Protocols.PEER_STATUS.encode_response(self.status()))
             except Exception as error:
                 raise RemoteProtocolError(f"the status is not available: {error!r}") from error
-            return
+            return None
         try:
             if self._exclusive is not None and caller is not None:
-                self._exclusive.on_request(route, message_type, frames, caller)
-            elif self._publisher is not None and message_type == REQUEST_BROADCAST_URL:
+                return self._exclusive.on_request(route, message_type, frames, caller)
+            if self._publisher is not None and message_type == REQUEST_BROADCAST_URL:
                 self._publisher.on_message(route, message_type, frames)
             else:
                 self._state_machine.on_message(route, message_type, frames)
@@ -685,6 +694,7 @@ class _PeerThread:
         except Exception as error:
             logger.warning("%s: the state machine failed on a message %r", self._peer.id, message_type, exc_info=error)
             raise RemoteProtocolError(f"the state machine failed on a message: {error!r}") from error
+        return None
 
     def status(self) -> dict[str, Any]:
         """Return the status of the engine, the transport and the state machine."""

@@ -101,13 +101,15 @@ class PeerSockets:
         settings: The peer settings.
         engine: Receives the messages.
         access: The roles by public key, or None if connections are not authenticated.
-        on_wake: Called by `receive` after a `wake`. Returns whether a full iteration is required.
+        on_wake: Called by `receive` after a `wake`, with its ``iterate``. Returns whether a full iteration is required.
     """
 
     router: zmq.Socket[bytes]
     io_threads: IoThreads
 
-    def __init__(self, settings: Settings, engine: Engine, access: Access | None, on_wake: Callable[[], bool]) -> None:
+    def __init__(
+        self, settings: Settings, engine: Engine, access: Access | None, on_wake: Callable[[bool], bool]
+    ) -> None:
         self._settings = settings
         self._engine = engine
         self._access = access
@@ -215,7 +217,7 @@ class PeerSockets:
         if self._wake_reader in readable:
             with contextlib.suppress(BlockingIOError):
                 has_work = _ITERATE in os.read(self._wake_reader, 65536)
-            has_work = self._on_wake() or has_work
+            has_work = self._on_wake(has_work) or has_work
         for peer_id, link in self._links.items():
             if is_idle or link.socket in readable:
                 if link.has_pending and link.flush():
@@ -234,8 +236,8 @@ class PeerSockets:
     def _drain_router(self) -> bool:
         """Pass the ROUTER's messages to the engine. Return whether a full iteration is required."""
         engine, access, malformed = self._engine, self._access, self._engine.malformed
-        # On a leader, `Intake` consumes updates without returning them here.
-        has_work = engine.raft.is_leader
+        # On a leader that accepts updates, `Intake` consumes them without returning them here.
+        has_work = engine.raft.is_leader and not engine.is_exclusive
         allows = None if access is None else access.allows
         count_max = _EXCLUSIVE_DRAIN_MAX if engine.is_exclusive and engine.raft.is_leader else _DRAIN_MAX
         while True:

@@ -368,10 +368,11 @@ class SimulatedPeer:
         self._is_woken = True
         self.schedule(self._cluster.now)
 
-    def call_soon(self, callback: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None], *, iterate: bool = True) -> None:
         """Run a callback in the peer's thread at the start of the next iteration."""
         self._calls.append(callback)
-        self.wake()
+        self._is_woken |= iterate
+        self.schedule(self._cluster.now)
 
     def deliver(self, peer_id: str, frames: list[bytes]) -> None:
         """Queue a response from ``peer_id``, or a request if ``peer_id`` is empty."""
