@@ -10,7 +10,16 @@ import pytest
 
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node.messages import CALLS_MAX, Commands, encode_request
+from zmqraft.replicated.node.messages import (
+    CALLS_MAX,
+    SKIPPED,
+    Commands,
+    OpenSession,
+    Operation,
+    Queries,
+    decode_response,
+    encode_request,
+)
 from zmqraft.testing.simulator import SimulatedCluster
 from zmqraft.testing.simulator.applications import Applications
 from zmqraft.testing.simulator.callers import Application
@@ -103,3 +112,16 @@ def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:
     admitted = sum(CALLS_MAX for number in range(200) if is_admitted(number, CALLS_MAX))
     assert 20_000 < admitted < 30_000
     assert is_admitted(200, 1)
+
+
+def test_leader_skips_batches_that_have_waited_too_long() -> None:
+    scenario = Scenario("client")
+
+    def request(operation: Operation) -> Any:
+        frames: list[bytes] = []
+        scenario.leader.machine.submit(operation, frames.append)
+        scenario.cluster.run_until(lambda: bool(frames))
+        return decode_response(frames).value
+
+    assert request(Commands(request(OpenSession()), 1, None, [("Bank.transfer", None, b"")], -1.0)) == (SKIPPED,)
+    assert request(Queries([("Bank.audit", None, b"")], -1.0)) == (SKIPPED,)

@@ -63,7 +63,7 @@ OBJECTS = (
         "objects: a query reads the speculative state",
         "",
         changed(
-            Leader, "_query", "(queries, self._state)", "(queries, self._state._replace(store=self._appended_store))"
+            Leader, "_query", "(queries, self._state,", "(queries, self._state._replace(store=self._appended_store),"
         ),
     ),
     RareMutant(

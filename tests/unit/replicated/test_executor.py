@@ -148,6 +148,17 @@ def test_abort_in_series_affects_only_running_call() -> None:
     assert account.balance == 1011
 
 
+def test_expired_batch_is_skipped_unless_it_has_already_run() -> None:
+    leader = Leader(account := Account())
+    _, session_id = leader.request(OpenSession(), WRITER)
+    batches = [Commands(session_id, number, None, [leader.invocation(account.add, 1)]) for number in (1, 2)]
+    _, first = leader.request(batches[0], WRITER)
+    leader.executor.inbox.extend(Request(batch, WRITER, None, print, 0, leader.now() - 1) for batch in batches)
+    leader.run()
+    assert [results for _, _, results in leader.proposals[-1].responses] == [first, [SKIPPED]]
+    assert account.balance == 1
+
+
 def test_pauses_while_too_much_is_uncommitted() -> None:
     leader, proposals = Leader(Account()), list[Proposal]()
     executor = Executor(leader.services, 1, leader.store, leader.clock, proposals.append)

@@ -196,6 +196,13 @@ def test_long_round_trip_only_delays_a_backlog(caller: Caller) -> None:
     assert {future.result(0) for future in futures} == {RETURNED}
 
 
+@pytest.mark.parametrize("kind", [Kind.COMMAND, Kind.QUERY])
+def test_batch_may_wait_for_half_of_the_first_timeout(caller: Caller, kind: Kind) -> None:
+    caller.call("a", 8, kind)
+    caller.call("b", 20, kind)
+    assert operation(caller.batch()).wait_max == 4
+
+
 def test_stays_connected_to_a_slow_leader(caller: Caller) -> None:
     """A new connection would lose the responses, and put the retries at the end of the leader's backlog."""
     for seconds in (0.4, 0.9, 2.3):

@@ -97,6 +97,8 @@ class Request:
     route: tuple[bytes, bytes] | None
     reply: Callable[[bytes], None]
     size: int
+    #: The monotonic time after which a batch is skipped instead of run.
+    expires_at: float = math.inf
 
 
 class Proposal(NamedTuple):
@@ -271,7 +273,10 @@ class Executor:
             return Status.SESSION_EXPIRED, None
         if operation.number == session.number:
             return Status.OK, session.results
-        results = yield from self._run_batch(operation, request.caller)
+        if self._services.now() > request.expires_at:
+            results = [SKIPPED] * len(operation.calls)
+        else:
+            results = yield from self._run_batch(operation, request.caller)
         self._write_session(operation.session_id, sessions.Session(owner, operation.number, results))
         return Status.OK, results
 

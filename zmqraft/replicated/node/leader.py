@@ -147,6 +147,8 @@ class Leader:
     def receive(self, request: Request) -> None:
         """Handle a request."""
         operation = request.operation
+        if isinstance(operation, (Commands, Queries)):
+            request.expires_at = self._services.now() + operation.wait_max
         is_write = isinstance(operation, (Commands, OpenSession, Announce))
         if (reason := (self._writes if is_write else self._reads).add(request)) is not None:
             self._engine.dropped[reason] += 1
@@ -315,12 +317,14 @@ class Leader:
 
     def _query(self, request: Request, queries: Queries) -> None:
         if any(name for name, _, _ in queries.calls):
-            self._in_background(request, self._run_queries(queries, self._state))
+            self._in_background(request, self._run_queries(queries, self._state, request.expires_at))
         else:
             self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
 
-    def _run_queries(self, queries: Queries, state: State) -> Steps[Response]:
+    def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
         services, results, size = self._services, list[bytes](), 0
+        if services.now() > expires_at:
+            return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         view = FixedView(services.catalog, state.store, services.wall_seconds)
         deadline = services.now() + _SLICE_SECONDS
         for name, _, arguments in queries.calls:

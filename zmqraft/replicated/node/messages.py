@@ -7,6 +7,7 @@ the one place where requests are validated.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -73,12 +74,16 @@ class Commands(NamedTuple):
     #: The caller's id if it is a member, which then learns of the commit without delay.
     member_id: str | None
     calls: list[Invocation]
+    #: Seconds for which the batch may wait in the leader's queue. After that, its calls are `SKIPPED`.
+    wait_max: float = math.inf
 
 
 class Queries(NamedTuple):
     """Run linearizable queries. The value is a list of results. A call without a name only obtains the position."""
 
     calls: list[Invocation]
+    #: As for `Commands`.
+    wait_max: float = math.inf
 
 
 class Announce(NamedTuple):
@@ -143,7 +148,8 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
     match operation:
         case Commands() | Queries():
             calls = [(method, key, len(arguments)) for method, key, arguments in operation.calls]
-            frames = [msgpack.packb((name, *operation[:-1], calls)), b"".join([call[2] for call in operation.calls])]
+            header = msgpack.packb((name, *operation[:-2], calls, operation.wait_max))
+            frames = [header, b"".join([call[2] for call in operation.calls])]
             return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, frames
         case Announce():
             return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
@@ -161,14 +167,14 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     if message_type == OBJECT_CALL:
         match fields:
-            case ("Commands", bytes(session_id), int(number), str() | None as member_id, tuple(calls)):
-                return Commands(session_id, number, member_id, _decode_calls(calls, body, len(body)))
+            case ("Commands", bytes(session_id), int(number), str() | None as member_id, tuple(calls), float(wait)):
+                return Commands(session_id, number, member_id, _decode_calls(calls, body, len(body)), wait)
             case ("OpenSession",):
                 return OpenSession()
     elif message_type == OBJECT_QUERY:
         match fields:
-            case ("Queries", tuple(calls)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
-                return Queries(_decode_calls(calls, body, QUERY_SIZE_MAX))
+            case ("Queries", tuple(calls), float(wait)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
+                return Queries(_decode_calls(calls, body, QUERY_SIZE_MAX), wait)
             case ("ReadState", int(index), None | (str(), bytes()) as cursor):
                 return ReadState(index, cursor)
             case ("ReadEntries", int(index), int(term)) if index >= 0:
@@ -264,7 +270,7 @@ RAISED: Final = b"\1"
 REFUSED: Final = b"\2"
 #: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
 POSTPONED: Final = b"\3"
-#: The call was not run, because the batch was taking too long. Submit it again at once.
+#: The call was not run, because the batch was waiting or running for too long. Submit it again at once.
 SKIPPED: Final = b"\4"
 
 _REFUSALS: Final = (

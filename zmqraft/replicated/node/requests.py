@@ -333,13 +333,13 @@ class CallSession(ClientSession):
                 lane = self._idle_lanes.pop()
                 lane.number += 1
                 member_id = None if self._route is None else self._member_id
-                batch = partial(Commands, lane.id, lane.number, member_id, _invocations(calls))
+                batch = partial(Commands, lane.id, lane.number, member_id, *_batch(calls, now))
                 self._start(batch, calls, now).lane = lane
         if commands.is_ready and self._opening is None:
             self._opening = self._start(OpenSession, [], now)
         while queries.is_ready:
             if calls := self._take(queries, now):
-                self._start(partial(Queries, _invocations(calls)), calls, now)
+                self._start(partial(Queries, *_batch(calls, now)), calls, now)
         while singles.calls:
             if not (call := singles.calls.popleft()).sink.done():
                 self._start(call.operation, [call], now)
@@ -476,9 +476,10 @@ class CallSession(ClientSession):
 
     def _sweep(self, now: float) -> None:
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
-        problem = self.explain() if self._route is None or self._route.submit is None else None
-        # Only once all are removed, because the sinks may submit new ones.
-        for call, waiting in self._remove_overdue(now):
+        # Remove them all first, because the sinks may submit new ones.
+        overdue = self._remove_overdue(now)
+        problem = self.explain() if overdue and (self._route is None or self._route.submit is None) else None
+        for call, waiting in overdue:
             call.time_out(waiting, problem)
 
     def _remove_overdue(self, now: float) -> list[tuple[Call, str | None]]:
@@ -489,7 +490,7 @@ class CallSession(ClientSession):
         def live(calls: Collection[Call], waiting: str | None = None) -> list[Call]:
             kept = [call for call in calls if call.deadline > now and not call.sink.done()]
             if len(kept) < len(calls):
-                overdue.extend([(call, waiting) for call in calls if call.deadline <= now])
+                overdue.extend([(call, waiting) for call in calls if call.deadline <= now and not call.sink.done()])
             deadlines.extend([call.deadline for call in kept])
             return kept
 
@@ -513,8 +514,11 @@ class CallSession(ClientSession):
         return overdue
 
 
-def _invocations(calls: list[Call]) -> list[Invocation]:
-    return [(call.name, call.key, call.arguments) for call in calls]
+def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:
+    """Return the last two fields of `Commands` and `Queries`."""
+    # An overloaded leader must run only what can still succeed. It may get no further than the first call.
+    wait_max = (calls[0].deadline - now) / 2
+    return [(call.name, call.key, call.arguments) for call in calls], wait_max
 
 
 def _resolve(outcomes: Iterable[tuple[Call, Any]]) -> None:
