@@ -239,8 +239,9 @@ class IoThread(Driver):
         Otherwise, this thread would compete with them for the GIL, and send their calls a few at a time.
         """
         deadline = time.monotonic() + _RESUME_TIMEOUT_S
-        while self._released and run(self._all_resumed.wait(deadline)):
-            pass
+        while self._released:
+            if not run(self._all_resumed.wait(deadline)):
+                break
         self._released.clear()
 
     def _iterate(self) -> bool:
