@@ -321,6 +321,16 @@ def test_table_from_before_the_start_is_read_only() -> None:
         table["b"] = 1
 
 
+def test_view_decodes_attribute_only_after_it_has_changed(lab: Lab) -> None:
+    lab.run("self.value = [1, 2]")
+    first = lab.app.value
+    assert lab.app.value is first
+    lab.run("self.other = 1")
+    assert lab.app.value is first
+    lab.run("self.value.append(3)")
+    assert lab.app.value == [1, 2, 3]
+
+
 def test_view_falls_back_to_initial_values() -> None:
     view_of(app := App(), NO_DATA)
     assert (app.value, app.table, app.queue, app.inner.total) == ([1], {"a": Row(["x"])}, [Row([])], 0)

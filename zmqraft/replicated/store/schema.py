@@ -27,8 +27,8 @@ class Definition:
     codec: Codec
     #: The state after ``__init__``.
     initial: dict[str, Space] = field(default_factory=dict)
-    #: The read-only value of each plain attribute, by path and name, with the record that it was decoded from.
-    decoded: dict[tuple[str, str], tuple[bytes, Any]] = field(default_factory=dict)
+    #: By path and name of a plain attribute: the last space that had its record, the record, and the read-only value.
+    decoded: dict[tuple[str, str], tuple[Space | None, bytes, Any]] = field(default_factory=dict)
 
     @property
     def versions(self) -> dict[str, int]:

@@ -120,15 +120,20 @@ class View:
     def load(self, instance: Replicated, path: str, name: str) -> Any:
         definition, key = self._definition(path), name.encode()
         spaces: dict[str, Space] = self.current().spaces
-        if (data := spaces.get(path, EMPTY).get(key)) is None:
+        space, cached = spaces.get(path), definition.decoded.get((path, name))
+        # Reading a record copies it, so first check whether any attribute has changed.
+        if cached is not None and space is not None and cached[0] is space:
+            return cached[2]
+        if (data := (space or EMPTY).get(key)) is None:
             # The leader has not stored this attribute yet, perhaps because it runs older code.
-            spaces, data = definition.initial, definition.initial_record(path, key)
+            spaces, space, data = definition.initial, None, definition.initial_record(path, key)
             if data is not None and self._is_outdated(path):
                 raise AttributeError(
                     f"{path}.{name} does not exist in version {self.version(path)} of the data; deploy the new code"
                 )
-        if (cached := definition.decoded.get((path, name))) is not None and cached[0] is data:
-            return cached[1]
+        if cached is not None and cached[1] == data:
+            definition.decoded[path, name] = (space, *cached[1:])
+            return cached[2]
         full_path = f"{path}.{name}"
         if data is None or (data == NESTED and full_path not in definition.classes):
             raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
@@ -142,7 +147,7 @@ class View:
             with contextlib.suppress(TypeError, ValueError):
                 value = COLLECTIONS[marker or b""](value)
                 items_of(value).owner, items_of(value).path = self, full_path
-        definition.decoded[path, name] = (data, value)
+        definition.decoded[path, name] = (space, data, value)
         return value
 
     def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
