@@ -387,3 +387,24 @@ def test_switches_cluster_only_with_majority(members: str, leader_id: str | None
         assert error_type(in_flight) is OutcomeUnknownError
     else:
         assert "another cluster" in str(caller.session.explain())
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_does_not_trust_peer_without_cluster_id(is_leader: bool) -> None:
+    """A peer reports no id until its first commit. It may be founding another cluster, in which it is the majority."""
+    caller = Caller()
+    caller.auto_reply_probes = False
+    caller.call("a")
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="old")
+    caller.batch()
+
+    caller.session.on_connect(0, caller.now, is_reconnect=True)
+    caller.advance(0)
+    peers, encode = [["1", URLS["1"]]], Protocols.REQUEST_CONFIGURATION.encode_response
+    caller.reply(
+        caller.read_one(b"^"), Protocols.REQUEST_CONFIGURATION, is_leader, "1" if is_leader else None, peers, ""
+    )
+    assert not caller.session.ready
+    caller.session.receive_poll_reply([b"\x01", *encode(True, "1", peers, "new")], caller.now)
+    assert caller.session.cluster_id == "old"

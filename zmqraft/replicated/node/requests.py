@@ -314,7 +314,10 @@ class CallSession(ClientSession):
 
         Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
         """
-        is_new = self._route is None and info.cluster_id and self.cluster_id not in (None, info.cluster_id)
+        is_new = self._route is None and self.cluster_id not in (None, info.cluster_id)
+        # Until its first commit, a peer could belong to any cluster, so neither its role nor its members count.
+        if is_new and info.cluster_id is None:
+            return True
         # A stray peer proves nothing. But once a majority of the members have moved on, the old cluster cannot commit.
         if is_new and info.leader_id is not None and 2 * len(self._members & {*info.peers}) > len(self._members):
             logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
