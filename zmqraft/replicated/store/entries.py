@@ -97,7 +97,7 @@ def _unpack(data: bytes) -> tuple[Header, Iterator[Any]]:
     unpacker.feed(memoryview(data)[len(MAGIC) :])
     header = next(unpacker, ())
     if tuple(map(type, header)) != (int, bytes, bytes, int, int, int, int):
-        raise ValueError("invalid header")
+        raise ValueError("the entry has an invalid header")
     return Header(*header), unpacker
 
 
