@@ -12,6 +12,7 @@ from zmqraft.cli.archive import before_option, replay, state_before
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.replicated.node.manifests import MEMBERS
+from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.node.sessions import SESSIONS
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
 from zmqraft.server.config.settings import Settings
@@ -27,8 +28,8 @@ _ORIGIN_SIZE = 8
 def restore(settings: Settings, file: str, before: int | None) -> None:
     """Create a new cluster from a backup.
 
-    Writes the data directory of the peer with the lowest ID, which must have no data. Stop the old cluster first. Then
-    start that peer, and the others with empty data directories.
+    Writes the data directory of the peer with the lowest ID, which must have no data. First stop all peers, and move
+    all of their data directories away. The new cluster serves requests once a majority of the listed peers have joined.
 
     To undo a command, find its revision with 'zmqraft history', and pass it to --before. All later writes are undone
     with it.
@@ -41,7 +42,7 @@ def restore(settings: Settings, file: str, before: int | None) -> None:
             store = state_before(replay(stream, file), before)
         spaces = {name: space for name, space in store.spaces.items() if name not in (SESSIONS, MEMBERS)}
         # The new origin invalidates all positions in the old log. The old term makes the revisions jump.
-        store = store._replace(spaces=spaces, origin=secrets.token_bytes(_ORIGIN_SIZE), fragments=())
+        store = store._replace(spaces=spaces, origin=secrets.token_bytes(_ORIGIN_SIZE), entry_id=RESTORED, fragments=())
         return store.term, itertools.chain([SNAPSHOT_MAGIC], store.parts())
 
     restore_offline(settings, load)

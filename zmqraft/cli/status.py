@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -13,6 +13,7 @@ import click
 from zmqraft.cli.member.changes import quorum_error
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, notice
+from zmqraft.monitor.checks import OTHER_CLUSTER_REMEDY
 from zmqraft.protocol.url import host_and_port, split_key
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
@@ -27,7 +28,8 @@ _COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", 
 def status(cluster: ClusterAddress, as_json: bool) -> int:
     """Show the role and log indexes of every peer.
 
-    Also reports consumer lag, and what blocks log compaction. Exits with 1 if a peer does not respond.
+    Also reports consumer lag, and what blocks log compaction. Exits with 1 if a peer does not respond, if the
+    peers belong to different clusters, or if a restore is unfinished.
     """
     responses = _query(cluster.urls, cluster)
     members = _member_ids(responses.values())
@@ -59,7 +61,23 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
             notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
         elif error := quorum_error([*members.values()], errors):
             notice(f"the cluster cannot accept writes: {error}")
-    return 0 if all(response.log for _, _, response in peers) else 1
+    problems = [*_cluster_problems([response for _, _, response in peers])]
+    for problem in problems:
+        notice(problem)
+    return 0 if not problems and all(response.log for _, _, response in peers) else 1
+
+
+def _cluster_problems(responses: Iterable[PeerResponse]) -> Iterator[str]:
+    """Yield the problems that the table does not show."""
+    clusters: dict[str, list[str]] = {}
+    for peer in filter(None, (response.status for response in responses)):
+        if peer["clusterId"] is not None:
+            clusters.setdefault(peer["clusterId"], []).append(peer["id"])
+        if reason := peer.get("objects", {}).get("restoreWaitsFor"):
+            yield f"{peer['id']}: {reason}"
+    if len(clusters) > 1:
+        sides = " and ".join(f"({', '.join(ids)})" for ids in clusters.values())
+        yield f"the peers belong to different clusters: {sides}. {OTHER_CLUSTER_REMEDY}"
 
 
 def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerResponse]:
@@ -75,7 +93,7 @@ def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerRespon
 
     with ThreadPoolExecutor(len(urls) or 1) as executor:
         listening = [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]
-    responses = query_peers(listening, timeout=cluster.timeout, **cluster.credentials)
+    responses = query_peers(listening, timeout=cluster.timeout, with_status=True, **cluster.credentials)
     return {url: responses.get(url, PeerResponse(error=NO_RESPONSE)) for url in urls}
 
 

@@ -49,6 +49,13 @@ _LINK_REMEDIES: Final = {
 _LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this address, and check both peers' logs."
 #: Matches the reason for a compaction that consumers block. Consumer names can occur in other reasons too.
 _BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
+#: The remedy for peers that disagree on the cluster ID. Either side may have acknowledged writes that the other lacks.
+OTHER_CLUSTER_REMEDY: Final = (
+    "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup -u URL FILE, "
+    "or copy a stopped peer's data), and decide which one to keep. After a restore, that means to keep or abandon the "
+    "restore. Then stop ALL peers of the other cluster, move their data directories away, and restart them with the "
+    "full list of peers"
+)
 #: The message and remedy for each kind of connection failure.
 CONNECTION_FAILURES: Final = {
     "not running": (
@@ -175,6 +182,11 @@ class Cluster:
         return None if self.leader is None else self.objects.get(self.leader[0].id)
 
     @property
+    def restore_wait(self) -> str | None:
+        """Why the leader of a restored cluster serves no requests yet, or None."""
+        return (self.leader_objects or {}).get("restoreWaitsFor")
+
+    @property
     def quorum(self) -> int:
         """The size of a majority."""
         return len(self.members) // 2 + 1
@@ -220,6 +232,7 @@ def explain_no_response(peer_id: str, url: str, connection: str, response: PeerR
 def run_checks(cluster: Cluster) -> list[Finding]:
     """Return all findings, most important first."""
     checks: list[Callable[[Cluster], Iterator[Finding]]] = [
+        _restore,
         _admission,
         _leader,
         _misrouted,
@@ -287,6 +300,18 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             (),
             "A cluster of two members cannot tolerate any failure.",
             f"Start a third peer, then run: zmqraft member add {cluster.option} HOST:PORT",
+        )
+
+
+def _restore(cluster: Cluster) -> Iterator[Finding]:
+    if (reason := cluster.restore_wait) is not None:
+        yield Finding(
+            "unfinished restore",
+            (),
+            f"{reason[0].upper()}{reason[1:]}.",
+            "Before you move a data directory away, back it up: it may have writes that the restored cluster lacks.",
+            blocks_writes=True,
+            transient=True,
         )
 
 
@@ -459,15 +484,11 @@ def _other_cluster(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.peers:
         if peer.response.config is None or peer in cluster.reachable:
             continue
-        remedy = "Check its address. If it is correct, restart it with an empty data directory and this list of peers."
+        message = f"{peer.id} belongs to another cluster."
         if peer.response.log is not None and peer.response.log.last_index > last_index:
             # The other peers may have started a new cluster after losing their data.
-            remedy = (
-                f"Its log is longer: {peer.response.log.last_index} entries, not {last_index}. First determine which "
-                "cluster has the right data. Restart the other cluster's peers with empty data directories."
-            )
-        message = f"{peer.id} belongs to another cluster."
-        yield Finding("other cluster", (peer.id,), message, remedy)
+            message += f" Its log is longer: {peer.response.log.last_index} entries, not {last_index}."
+        yield Finding("other cluster", (peer.id,), message, f"{OTHER_CLUSTER_REMEDY}.")
 
 
 def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
@@ -500,7 +521,8 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
                 transient=True,
             )
     different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()}
-    if cluster.reachable and cluster.configured and different:
+    # During a restore, the file is right: a shorter list would let both the old and the new cluster accept writes.
+    if cluster.reachable and cluster.configured and different and cluster.restore_wait is None:
         remedy = (
             f"If the file is correct, run: zmqraft member update {cluster.option}. Otherwise fix it on every host."
             if cluster.configured.keys() == cluster.members.keys()

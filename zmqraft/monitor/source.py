@@ -158,6 +158,8 @@ class Source:
             return reason
         if node is not None and node.replica.failure is not None:
             return "the replica has failed; see zmqraft doctor"
+        if node is not None and node.member is not None and node.member.restore_wait is not None:
+            return "the restored cluster is waiting for a majority of its peers; see zmqraft doctor"
         if raft is not None and (reason := _raft_readiness_error(raft)) is not None:
             return reason
         if node is not None and not node.is_ready:

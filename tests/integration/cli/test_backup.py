@@ -22,13 +22,14 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command, write_config
 from support.embedded import Cluster
 from support.local_cluster import SECRET as LOG_SECRET
-from support.local_cluster import running_cluster
+from support.local_cluster import running_cluster, wait_for
 from support.logs import batch_of, make_entry
 from support.process import ZMQRAFT
 from support.process_cluster import SECRET
 from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
 from zmqraft.cli import archive
 from zmqraft.client import SnapshotChunk
+from zmqraft.errors import RequestTimeoutError
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
@@ -114,6 +115,49 @@ def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Pat
     old.close()
     shutil.rmtree(embedded.directory / "c")
     assert embedded.start(KeyValue, "c")[1].get("client") == "new"
+
+
+def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    peer, store = embedded["b"]
+    peer.apply(store.put, "key", "kept")
+    succeeds("backup", "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
+    embedded.peers["a"].close()
+    shutil.rmtree(embedded.directory / "a")
+    succeeds("restore", file, "a")
+    peer.apply(store.put, "key", "old cluster")
+
+    def refusal() -> str:
+        with pytest.raises(RequestTimeoutError) as raised:
+            restored.options(timeout=0.3).apply(copy.put, "key", "split brain")
+        return str(raised.value)
+
+    for _ in range(2):
+        caplog.clear()
+        restored, copy = embedded.start(KeyValue, "a", wait=False)
+        wait_for(lambda: "another cluster is on b, c" in refusal(), "the explanation")
+        assert "another cluster is on b, c" in caplog.text
+        assert not restored.ready
+        # The restore must be recognized in a later snapshot too.
+        embedded.raft("a").compact(force=True).result(WAIT_TIMEOUT_S)
+
+    result = run_command("status", "--timeout", str(WAIT_TIMEOUT_S))
+    assert (result.returncode, b"different clusters" in result.stderr) == (1, True)
+    result = run_command("doctor", "--json", "--timeout", str(WAIT_TIMEOUT_S))
+    remedies = {each["problem"]: each["remedy"] for each in map(json.loads, result.stdout.splitlines())}
+    assert "abandon the restore" in remedies["other cluster"]
+    assert "zmqraft backup" in remedies["other cluster"]
+
+    for peer_id in "bc":
+        embedded.peers[peer_id].close()
+    result = run_command("doctor", "--json", "--timeout", str(WAIT_TIMEOUT_S))
+    problems = {json.loads(line)["problem"] for line in result.stdout.splitlines()}
+    # The remedy for an outdated file would be to list only a.
+    assert (result.returncode, problems & {"unfinished restore", "outdated file"}) == (3, {"unfinished restore"})
+
+    shutil.rmtree(embedded.directory / "b")
+    assert embedded.start(KeyValue, "b")[1].get("key") == "kept"
+    restored.apply(copy.put, "key", "new")
+    wait_for(lambda: restored.ready, "a")
 
 
 def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:

@@ -272,6 +272,15 @@ def test_refusal_is_definite_unless_earlier_attempt_may_have_run(
     assert (error_type(future), caller.batches()) == (error, [])
 
 
+def test_postponed_session_explains_timeout(caller: Caller) -> None:
+    future = caller.call("a", timeout=0.3)
+    caller.advance(0)
+    caller.find_leader()
+    caller.reply_frames(caller.read()[0], Response(Status.POSTPONED, "waiting for b").encode())
+    caller.advance(0.4)
+    assert "nothing was changed (waiting for b)" in str(future.exception(0))
+
+
 def test_denied_session_fails_waiting_calls(caller: Caller) -> None:
     future = caller.call("a")
     caller.advance(0)

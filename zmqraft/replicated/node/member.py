@@ -32,6 +32,7 @@ from zmqraft.replicated.node.messages import (
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.node.restore import RESTORED, explain_wait
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
@@ -93,6 +94,8 @@ class Member(ExclusiveStateMachine):
         self.delivered_index = 0
         #: The stored names that this code lacks, for the status.
         self.orphans: list[str] = []
+        #: Why this leader of a restored cluster serves no requests yet, or None.
+        self.restore_wait: str | None = None
         self.peer: ExclusiveHandle | None = None
         self._id = peer_id
         self._catalog = catalog
@@ -267,9 +270,14 @@ class Member(ExclusiveStateMachine):
             leader, self._leader = self._leader, None
             for request in leader.close():
                 self._hold(request, Status.LEADERSHIP_LOST)
+        is_restored = may_lead and self._leader is None and state.store.entry_id == RESTORED
+        reason = explain_wait(self._peer.engine, self._peer.now()) if is_restored else None
+        if reason not in (None, self.restore_wait):
+            logger.warning("%s: %s", self._id, reason)
+        self.restore_wait = reason
         if self._leader is not None:
             self._leader.on_applied(state)
-        elif may_lead:
+        elif may_lead and reason is None:
             self._leader = Leader(self._services, self._peer, self._start_worker, state)
         if self._held and self._is_settled:
             self._release(math.inf)
@@ -286,8 +294,9 @@ class Member(ExclusiveStateMachine):
 
     @property
     def _is_settled(self) -> bool:
-        """Whether a request can be served or redirected."""
-        return self._leader is not None or self._peer.engine.raft.known_leader_id not in (None, self._id)
+        """Whether a request can be served, postponed or redirected."""
+        is_leading = self._leader is not None or self.restore_wait is not None
+        return is_leading or self._peer.engine.raft.known_leader_id not in (None, self._id)
 
     def _dispatch(self, request: Request) -> bool:
         """Handle a request. Return whether it was only handed to the executor."""
@@ -322,11 +331,17 @@ class Member(ExclusiveStateMachine):
         if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
             error = ReplicaFailedError(f"the only member has failed: {failure}. Restart it, or restore a backup")
             request.reply(Response(Status.REFUSED, refusal(error)).encode())
+        elif status is Status.NOT_LEADER and self.restore_wait is not None:
+            # The session of a batch is from the old cluster, which may have run it, so it must not be submitted again.
+            status = Status.SESSION_EXPIRED if isinstance(request.operation, Commands) else Status.POSTPONED
+            request.reply(Response(status, self.restore_wait).encode())
         else:
             request.reply(Response(status, raft.known_leader_id).encode())
 
     def tick(self, now: float) -> float | None:
         engine, deadline = self._peer.engine, math.inf
+        if self.restore_wait is not None:
+            self._update()
         if self._leader is not None:
             deadline = self._leader.tick(now)
         elif engine.raft.is_leader and self.replica.failure is not None and now >= self._transfer_at:
@@ -355,6 +370,7 @@ class Member(ExclusiveStateMachine):
             "objects": {
                 "failure": self.replica.failure,
                 "failures": self.replica.failure_count,
+                "restoreWaitsFor": self.restore_wait,
                 "revision": store.revision,
                 "size": store.size,
                 "versions": {

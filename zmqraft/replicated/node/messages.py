@@ -234,6 +234,8 @@ class Status(enum.IntEnum):
     SESSION_EXPIRED = 3
     #: This attempt was not run. The value is a `refusal`.
     REFUSED = 4
+    #: The request was not run, for the reason in the value. Submit its calls again after a delay. Never for `Commands`.
+    POSTPONED = 5
 
 
 class Response(NamedTuple):

@@ -393,6 +393,11 @@ class CallSession(ClientSession):
                 self.on_not_leader(rpc, value if isinstance(value, str) else None, now)
         elif status is Status.REFUSED:
             self.on_refusal(rpc, decode_refusal(value))
+        elif status is Status.POSTPONED:
+            if rpc.lane is not None or not isinstance(value, str):
+                raise RemoteProtocolError("only a request without a session can be postponed, and only with a reason")
+            for call in self._withdraw(rpc):
+                self._postpone(call, value, now)
         elif status is Status.SESSION_EXPIRED:
             if rpc.lane is None:
                 raise RemoteProtocolError("a request without a session cannot find it expired")
@@ -455,14 +460,18 @@ class CallSession(ClientSession):
         """Fail the calls of a message whose latest attempt was not run."""
         if rpc not in self._rpcs:
             return
+        for call in self._withdraw(rpc):
+            is_ambiguous = call.kind is COMMAND and rpc.calls and rpc.attempts > 1
+            cause = f"an earlier attempt got no response ({error})"
+            call.fail(call.outcome_unknown(cause) if is_ambiguous else error)
+
+    def _withdraw(self, rpc: _Rpc) -> list[Call]:
+        """Retire a message, and return the calls that were waiting for it."""
         calls = rpc.calls
         if rpc is self._opening:
             calls, self._queues[COMMAND].calls = [*self._queues[COMMAND].calls], deque()
         self._retire(rpc)
-        for call in calls:
-            is_ambiguous = call.kind is COMMAND and rpc.calls and rpc.attempts > 1
-            cause = f"an earlier attempt got no response ({error})"
-            call.fail(call.outcome_unknown(cause) if is_ambiguous else error)
+        return calls
 
     def _retire(self, rpc: _Rpc) -> None:
         self._remove(rpc)

@@ -254,6 +254,10 @@ class Engine:
             if not is_zmqraft and (is_zmqraft is False or id not in self._snapshot_members)
         ]
 
+    def peers_of_other_clusters(self, now: float) -> set[str]:
+        """Return the ids of the peers at whose addresses another cluster has recently responded."""
+        return {id for id, (reason, _) in self._identities.rejections(now).items() if reason is Rejection.WRONG_CLUSTER}
+
     def routing_id(self, peer_id: str) -> bytes:
         """Return the ZeroMQ routing id for a new connection to a peer."""
         return routing_id(

@@ -471,6 +471,7 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
         with contextlib.closing(open_persistence(settings)) as state:
             record = AdmissionRecord(secrets.token_hex(8), cluster_id=secrets.token_hex(8), is_exclusive=True)
             state.update_admission(record.encode())
+            state.update_cluster_id(record.cluster_id)
             state.update_vote(term, settings.id)
 
 
@@ -482,7 +483,8 @@ def _restoring(data: DataSettings) -> Iterator[None]:
     for path in filter(Path.exists, paths):
         if not is_retry:
             raise ConfigurationError(
-                f"{path} exists, and a restore never overwrites data; move {data.directory} away, and retry"
+                f"{path} exists, and a restore never overwrites data. Stop ALL peers, move ALL of their data "
+                f"directories away (on this host, {data.directory}), and retry"
             )
         # No peer has run since the marker was written, so this is from an interrupted restore.
         (shutil.rmtree if path.is_dir() else Path.unlink)(path)

@@ -1,0 +1,31 @@
+"""Keeps a restored cluster from serving requests while the old cluster may still have a quorum.
+
+A restored peer is the only voter, so Raft alone would let it commit. A peer can only join it without its old data. So
+once a majority of the listed peers have joined, too few are left to run the old cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmqraft.server.engine.engine import Engine
+
+#: The `Store.entry_id` of a restored state. It survives restarts and snapshots, until the first entry replaces it.
+RESTORED: Final = b"restored"
+
+
+def explain_wait(engine: Engine, now: float) -> str | None:
+    """Return why the leader of a restored state must not serve requests yet, or None if it may."""
+    raft, listed = engine.raft, {peer.id for peer in engine.settings.peers}
+    # An operator can add a member that has its old data, but that one never acknowledges an entry.
+    missing = listed - {raft.id, *(peer_id for peer_id, progress in raft.progress.items() if progress.match)}
+    if not missing or 2 * len(missing) < len(listed):
+        return None
+    reason = f"the restored cluster serves no requests until a majority of {', '.join(sorted(listed))} have joined"
+    if old := sorted(missing & engine.peers_of_other_clusters(now)):
+        return (
+            f"{reason}, but the data of another cluster is on {', '.join(old)}. To keep the restore, stop ALL of "
+            "those peers, move their data directories away, and start them again. To abandon it, do that with "
+            f"{', '.join(sorted(listed - missing))} instead"
+        )
+    return f"{reason}; waiting for {', '.join(sorted(missing))} to start with an empty data directory and catch up"
