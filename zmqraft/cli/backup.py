@@ -27,15 +27,15 @@ def backup(cluster: ClusterAddress, file: Path) -> None:
     _check_absent(file)
     with wrap_os_errors(f"write {file}"):
         handle, name = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
-    try:
-        with open(handle, "w+b") as partial:
-            download(cluster, partial)
-            os.fsync(handle)
-        _check_absent(file)
-        Path(name).rename(file)
-    finally:
-        Path(name).unlink(missing_ok=True)
-    OS_FILE_SYSTEM.sync_directory(str(file.parent))
+        try:
+            with open(handle, "w+b") as partial:
+                download(cluster, partial)
+                os.fsync(handle)
+            _check_absent(file)
+            Path(name).rename(file)
+        finally:
+            Path(name).unlink(missing_ok=True)
+        OS_FILE_SYSTEM.sync_directory(str(file.parent))
     notice(f"wrote {file} ({file.stat().st_size} bytes)")
 
 

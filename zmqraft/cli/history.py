@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -12,7 +13,7 @@ import click
 from zmqraft.cli.archive import backup_option, open_history
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, notice
-from zmqraft.cli.state import INTERNAL, describe, locate, render_value
+from zmqraft.cli.state import INTERNAL, describe, has_path, locate, render_value, unknown_path
 from zmqraft.replicated.store.records import EMPTY, Space, Write, apply_writes, within
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -30,7 +31,9 @@ def _parse_time(ctx: click.Context, param: click.Parameter, text: str | None) ->
 
 @click.command()
 @json_option
-@click.option("--key", metavar="KEY", help="Only writes to the items with this key: a string, or JSON.")
+@click.option(
+    "--key", metavar="KEY", help="Only writes to the items with this key: a string, or JSON (a tuple is a list)."
+)
 @click.option("--since", metavar="TIME", callback=_parse_time, help="Start at this ISO 8601 time, by default in UTC.")
 @click.option("--until", metavar="TIME", callback=_parse_time, help="Stop before this time.")
 @backup_option
@@ -52,14 +55,17 @@ def history(
     """
     output, is_empty = Output(), True
     with open_history(cluster, backup) as steps:
-        base = next(steps).after
+        base = after = next(steps).after
+        is_known = path is None or has_path(base, path)
         if base.revision and (since is None or since <= _time(base.time_us)):
             notice(f"the retained history starts after revision {base.revision}, at {_format(_time(base.time_us))}")
         for before, transactions, after in steps:
             time = _time(after.time_us)
-            if until is not None and time >= until:
+            is_known = is_known or has_path(after, path or "")
+            is_late = until is not None and time >= until
+            if is_late and is_known:
                 break
-            if since is not None and time < since:
+            if is_late or (since is not None and time < since):
                 continue
             spaces = before.spaces.copy()
             for revision, caller, name, writes in transactions:
@@ -72,6 +78,8 @@ def history(
                         output.json({**fields, "writes": changes})
                     else:
                         _print(output, fields, changes)
+    if is_empty and not is_known:
+        raise unknown_path(after, path or "")
     if is_empty:
         notice("no retained transaction matches; zmqraft state lists the current objects, attributes and keys")
 
@@ -108,7 +116,16 @@ def _changes(
 def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bool:
     if place["path"].startswith(INTERNAL) if path is None else not within(place["path"], path):
         return False
-    return key is None or ("key" in place and key in (place["key"], json.dumps(place["key"], ensure_ascii=False)))
+    return key is None or ("key" in place and place["key"] in _readings(key))
+
+
+@functools.cache
+def _readings(key: str) -> tuple[Any, ...]:
+    """Return what ``--key`` may stand for: a string, or the value that it is the JSON of."""
+    try:
+        return key, json.loads(key)
+    except ValueError:
+        return (key,)
 
 
 def _print(output: Output, fields: dict[str, Any], changes: list[dict[str, Any]]) -> None:

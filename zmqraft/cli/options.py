@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,12 +14,14 @@ import click
 from zmqraft.cli.output import configure_logging
 from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
+from zmqraft.protocol.outgoing import Failure, Problem
 from zmqraft.protocol.request_id import request_id_from_text
 from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.server.config.loading import (
     NAMESPACE_DEFAULT,
     env_for_clients,
     load_for_clients,
+    load_peers,
     load_settings,
     load_spares,
     settings_from_env,
@@ -104,6 +106,15 @@ class ClusterAddress:
         """The keyword arguments that authenticate a client."""
         return {"secret": self.secret, "keys": self.keys}
 
+    def credentials_hint(self, problem: str | None) -> str | None:
+        """Return a hint if ``problem`` may be due to missing credentials, since peers ignore a wrong secret."""
+        if self.secret or self.keys or not isinstance(problem, Problem) or problem.failure is not Failure.NO_RESPONSE:
+            return None
+        return (
+            "No secret or keys were given. If the cluster has them, pass -c FILE, --secret or --keys, or set "
+            "ZMQRAFT_SECRET or ZMQRAFT_KEYS"
+        )
+
 
 def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options to a command, and pass it a `ClusterAddress` as its first argument.
@@ -170,9 +181,10 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
             else:
                 reason = f"{error.problem}. Timed out after"
             message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
-            raise RequestTimeoutError(
-                f"{reason} {timeout:g} s: {message}. For a diagnosis, run zmqraft doctor with the same options"
-            ) from error
+            hint = (
+                cluster.credentials_hint(error.problem) or "For a diagnosis, run zmqraft doctor with the same options"
+            )
+            raise RequestTimeoutError(f"{reason} {timeout:g} s: {message}. {hint}") from error
 
     return with_cluster
 
@@ -184,10 +196,13 @@ def _parse_url(text: str) -> str:
         raise ConfigurationError(f"--url: {error}") from None
 
 
-def peer_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def peer_options(
+    command: Callable[..., Any], check_id: Callable[[str, Sequence[PeerAddress]], None] | None = None
+) -> Callable[..., Any]:
     """Add the options that select a peer in a configuration file, and pass its `Settings` as the first argument.
 
     Also configures logging, and consumes the command's ``pub`` and ``www`` options, which override the file.
+    ``check_id`` gets the ID and the listed peers before that peer's key is read, which may be on another host.
     """
 
     @_config_option
@@ -223,10 +238,14 @@ def peer_options(command: Callable[..., Any]) -> Callable[..., Any]:
         configure_logging(log_level, log_format)
         overrides = with_env_defaults(id=peer_id, bind=bind, pub=pub, www=www)
         if config is None and os.environ.get("ZMQRAFT_PEERS"):
+            if check_id is not None and overrides["id"]:
+                check_id(overrides["id"], env_for_clients()[0])
             return command(settings_from_env(**overrides), **arguments)
         path = find_config_file(Path()) if config is None else Path(config)
         if path is None:
             raise ConfigurationError("no configuration file: pass one with -c, or create one with zmqraft init")
+        if check_id is not None and overrides["id"]:
+            check_id(overrides["id"], load_peers(path, namespace=namespace))
         return command(load_settings(path, namespace=namespace, **overrides), **arguments)
 
     return with_settings

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import secrets
 from collections.abc import Iterable
+from functools import partial
 
 import click
 
@@ -16,7 +17,7 @@ from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.node.sessions import SESSIONS
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.offline import restore_offline
+from zmqraft.server.runtime.offline import check_restored_id, restore_offline
 
 _ORIGIN_SIZE = 8
 
@@ -24,7 +25,7 @@ _ORIGIN_SIZE = 8
 @click.command()
 @before_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
-@peer_options
+@partial(peer_options, check_id=check_restored_id)
 def restore(settings: Settings, file: str, before: int | None) -> None:
     """Create a new cluster from a backup.
 

@@ -36,10 +36,10 @@ def state(cluster: ClusterAddress, path: str | None, backup: str | None, before:
         store = state_before(steps, before)
     if path is None:
         paths = _objects(store)
-    elif store.space(SCHEMAS).get(path.encode(errors="replace")) is not None or _attribute(store.spaces, path):
+    elif has_path(store, path):
         paths = [path]
     else:
-        raise click.ClickException(f"no object or attribute {path!r}; the objects are: {', '.join(_objects(store))}")
+        raise unknown_path(store, path)
     output = Output()
     for each in paths:
         for place, record in _walk(store, each):
@@ -47,6 +47,23 @@ def state(cluster: ClusterAddress, path: str | None, backup: str | None, before:
                 output.json({**place, "value": render_value(record)})
             else:
                 output.line(describe(place, render_value(record)))
+
+
+def has_path(store: Store, path: str) -> bool:
+    """Return whether an object or attribute exists."""
+    is_object = store.space(SCHEMAS).get(path.encode(errors="replace")) is not None
+    return is_object or _attribute(store.spaces, path) is not None
+
+
+def unknown_path(store: Store, path: str) -> click.ClickException:
+    """Return an error that lists the attributes of the innermost object in ``path`` that exists, or the objects."""
+    parent, known = path, f"the objects are: {', '.join(_objects(store))}"
+    while parent := parent.rpartition(".")[0]:
+        record = _attribute(store.spaces, parent)
+        if has_path(store, parent) and record in (None, *MARKERS) and record not in (TABLE, QUEUE):
+            known = f"the attributes of {parent} are: {', '.join(map(bytes.decode, store.space(parent).keys()))}"
+            break
+    return click.ClickException(f"no object or attribute {path!r}; {known}")
 
 
 def _objects(store: Store) -> list[str]:

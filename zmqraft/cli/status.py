@@ -59,6 +59,8 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
         errors = {peer_id: response.error for peer_id, _, response in peers}
         if not members:
             notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
+            if hint := max(cluster.credentials_hint(response.problem) or "" for response in responses.values()):
+                notice(hint)
         elif error := quorum_error([*members.values()], errors):
             notice(f"the cluster cannot accept writes: {error}")
     problems = [*_cluster_problems([response for _, _, response in peers])]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import pty
@@ -32,7 +33,8 @@ from zmqraft.client import SnapshotChunk
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store, apply_writes
+from zmqraft.replicated.store.schema import SCHEMAS
 from zmqraft.storage import lock_directory
 
 
@@ -243,7 +245,30 @@ def test_prints_state(backup: Backup) -> None:
     ]
     assert records("state", "--backup", backup.file, "Shop.till") == [{"path": "Shop.till.total", "value": -6}]
     assert records("state", "--backup", backup.file, "Shop.notes")[0]["value"] == "n" * 1000 + "!" + "?" * 200_000
-    assert_fails_in_one_line(run_command("state", "--backup", backup.file, "Shop.typo"), "the objects are: Shop")
+
+
+@pytest.mark.parametrize("name", ["state", "history"])
+@pytest.mark.parametrize(
+    ("path", "hint"),
+    [
+        ("shop.stock", "the objects are: Shop"),
+        ("Shop.stok", "the attributes of Shop are: notes, orders, stock, till"),
+        ("Shop.till.sum.x", "the attributes of Shop.till are: total"),
+        ("Shop.stock.apple", "the attributes of Shop are:"),
+    ],
+)
+def test_rejects_unknown_path(backup: Backup, name: str, path: str, hint: str) -> None:
+    result = run_command(name, "--backup", backup.file, path)
+    assert (result.returncode, hint in result.stderr.decode()) == (1, True)
+
+
+def test_history_accepts_dropped_object() -> None:
+    spaces: dict[str, Any] = {}
+    apply_writes(spaces, [(SCHEMAS, b"Old", b"\0")], 1)
+    old = Store(spaces)
+    with mock.patch("zmqraft.cli.history.open_history") as opened:
+        opened.return_value.__enter__.return_value = iter([archive.Step(old, [], each) for each in (old, Store({}))])
+        succeeds("history", "Old")
 
 
 def test_finds_state_in_the_middle_of_an_entry() -> None:
@@ -275,7 +300,9 @@ def test_filters_history(backup: Backup) -> None:
         '  + Shop.stock[["apple", "2030-01-31"]] = {"__class__": "Item", "count": 3}',
     ]
     assert_fails_in_one_line(run_command(*history, "--since", "yesterday"), "ISO 8601")
-    assert b"no retained transaction matches" in run_command(*history, "Shop.typo").stderr
+    assert b"no retained transaction matches" in run_command(*history, "Shop.orders").stderr
+    assert records(*history, "--key", '["apple","2030-01-31"]') == records(*history, "Shop.stock")
+    assert records(*history, "Shop.orders", "--until", "2000-01-01") == []
 
 
 def test_shows_progress_on_terminal(shop: tuple[Peer, Shop, str], tmp_path: Path) -> None:
@@ -317,7 +344,7 @@ def test_failed_restore_writes_nothing(backup: Backup, tmp_path: Path) -> None:
 
 
 def test_restores_only_one_peer(backup: Backup, tmp_path: Path) -> None:
-    config = write_config(tmp_path, [["b", free_url()], ["a", free_url()]])
+    config = write_config(tmp_path, [["b", free_url()], ["a", free_url()]], keys="missing")
     assert_fails_in_one_line(run_command("restore", "-c", config, backup.file, "b"), "restore a, not b")
     assert not (tmp_path / "data").exists()
 
@@ -366,6 +393,20 @@ def test_failed_backup_leaves_no_file(tmp_path: Path) -> None:
         printed("log", "append", *options, "entry")
         assert_fails_in_one_line(run_command("backup", *options, directory / "backup"), "no replicated objects")
     assert [*directory.iterdir()] == []
+
+
+def test_write_error_names_file(shop: tuple[Peer, Shop, str], tmp_path: Path) -> None:
+    with mock.patch("zmqraft.cli.backup.download", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        result = run_command("backup", "-u", shop[2], file := tmp_path / "backup")
+    assert_fails_in_one_line(result, f"cannot write {file}: No space left")
+    assert [*tmp_path.iterdir()] == []
+
+
+@pytest.mark.parametrize("name", ["state", "status"])
+def test_timeout_mentions_missing_credentials(shop: tuple[Peer, Shop, str], name: str) -> None:
+    arguments = (name, "-u", shop[2], "--timeout", "0.3")
+    assert b"--secret" in run_command(*arguments).stderr
+    assert b"--secret" not in run_command(*arguments, "-k", "wrong").stderr
 
 
 def test_download_starts_over_after_compaction_or_failover(tmp_path: Path) -> None:

@@ -96,6 +96,8 @@ class Member(ExclusiveStateMachine):
         self.orphans: list[str] = []
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
+        #: Whether this process has started without data, and has bootstrapped the cluster.
+        self.has_created_cluster = False
         self.peer: ExclusiveHandle | None = None
         self._id = peer_id
         self._catalog = catalog
@@ -225,6 +227,8 @@ class Member(ExclusiveStateMachine):
             peer.wall_seconds,
             settings.max_log_entry_data_size,
         )
+        self._was_empty = peer.engine.log.last_index == 0
+        self.has_created_cluster = self._was_empty and [each.id for each in settings.peers] == [self._id]
         self.peer = self._peer = peer
         self.on_leader_change()
 
@@ -247,6 +251,7 @@ class Member(ExclusiveStateMachine):
     def on_leader_change(self) -> None:
         engine, raft = self._peer.engine, self._peer.engine.raft
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
+        self.has_created_cluster |= self._was_empty and bool(engine.admission.record.founders)
         submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
         self.route = Route(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
         self._on_change()

@@ -50,6 +50,12 @@ def load_for_clients(
         return settings_for_clients(mapping)
 
 
+def load_peers(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
+    """Return the listed peers from a configuration file. Raises like `load_settings`."""
+    with _error_context(path, namespace) as mapping:
+        return read_peers(mapping, "peers")
+
+
 def load_spares(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
     """Return the spares from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:

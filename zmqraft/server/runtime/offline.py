@@ -29,7 +29,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
-from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.exclusive import check_data
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
@@ -443,6 +443,16 @@ def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
 # --- restore --------------------------------------------------------------------------------------------------------
 
 
+def check_restored_id(peer_id: str, peers: Sequence[PeerAddress]) -> None:
+    """Raise ConfigurationError unless this is the one peer that may be restored."""
+    # Each restored peer would lead a cluster of its own.
+    if peer_id != (first := min((peer.id for peer in peers), default=peer_id)):
+        raise ConfigurationError(
+            f"restore {first}, not {peer_id}: only the peer with the lowest id is restored, and the others join it "
+            f"with empty data directories. If {first} is gone for good, remove it from the list of peers"
+        )
+
+
 def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[bytes]]]) -> None:
     """Create the data of a new cluster with an exclusive state machine, whose only member is this peer.
 
@@ -455,12 +465,7 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
         ConfigurationError: This is not the first peer, or the data directory is in use or already has data.
         StorageError: The data cannot be written.
     """
-    # Each restored peer would lead a cluster of its own, and accept writes.
-    if settings.id != (first := min((peer.id for peer in settings.peers), default=settings.id)):
-        raise ConfigurationError(
-            f"restore {first}, not {settings.id}: only the peer with the lowest id is restored, and the others join it "
-            f"with empty data directories. If {first} is gone for good, remove it from the list of peers"
-        )
+    check_restored_id(settings.id, settings.peers)
     peers = _new_configuration(settings, ClusterConfiguration.from_value(settings.peer_urls), None).to_value()
     data = settings.data
     with lock_directory(data.directory), _restoring(data):
