@@ -53,8 +53,8 @@ _BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) f
 OTHER_CLUSTER_REMEDY: Final = (
     "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup -u URL FILE, "
     "or copy a stopped peer's data), and decide which one to keep. After a restore, that means to keep or abandon the "
-    "restore. Then stop ALL peers of the other cluster, move their data directories away, and restart them with the "
-    "full list of peers"
+    "restore. Then stop ALL peers of the cluster that you give up, move their data directories away, and restart them "
+    "with the full list of peers"
 )
 #: The message and remedy for each kind of connection failure.
 CONNECTION_FAILURES: Final = {
@@ -279,6 +279,7 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
         return  # See `_admission`.
     up, count = len(cluster.up) - len(cluster.unadmitted), len(cluster.members)
     missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
+    is_split = any(peer.id in missing and peer.response.config is not None for peer in cluster.peers)
     if missing and up < cluster.quorum:
         yield Finding(
             "no quorum",
@@ -292,7 +293,9 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             "quorum at risk",
             tuple(missing),
             f"The cluster cannot tolerate another failure: {up} of {count} members are available.",
-            f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory.",
+            "First resolve the peers that belong to another cluster."
+            if is_split
+            else f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory.",
         )
     elif count == 2:
         yield Finding(
