@@ -98,6 +98,8 @@ def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Pat
         embedded.peers[peer_id].close()
         shutil.rmtree(embedded.directory / peer_id)
     succeeds("restore", file, "a")
+    # An empty peer joins the cluster of the first leader that responds.
+    wait_for(lambda: not embedded.raft("c").engine.raft.is_leader, "c to step down")
     embedded.start(KeyValue, "ab")
 
     for watch in watches:
