@@ -28,8 +28,9 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _W = TypeVar("_W")
 
-#: Seconds after which a request is replaced, because its response may be lost, or its watch abandoned.
-_WATCH_TIMEOUT: Final = 2 * WATCH_WAIT
+#: Seconds after which a long poll is sent again. The session does not retransmit it if the response is lost.
+_LONG_POLL_TIMEOUT: Final = 2 * WATCH_WAIT
+#: Seconds after which any other request is replaced, so that one whose watch was abandoned does not stay forever.
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
 _RETRY_DELAY: Final = 0.1
@@ -203,13 +204,14 @@ class _Cursor:
 
     def _start(self, operation: Operation) -> tuple[_Request, Signal]:
         channel, signal = self.caller._channel, self.caller._new_signal()
-        # The changes after a position are the same for all who ask. A page must be read after the watch has begun.
-        is_shared = isinstance(operation, messages.Watch) and operation.position is not None and operation.wait
+        long_poll = operation if isinstance(operation, messages.Watch) and operation.wait else None
+        # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
+        is_shared = long_poll is not None and long_poll.position is not None
         requests, key = channel.watch_requests if is_shared else {}, (self._process_id, operation)
         request = requests.setdefault(key, new := _Request(requests, key))
         request.signals.append(signal)
         if request is new:
-            timeout = _WATCH_TIMEOUT if isinstance(operation, messages.Watch) and operation.wait else _REQUEST_TIMEOUT
+            timeout = _REQUEST_TIMEOUT if long_poll is None else _LONG_POLL_TIMEOUT
             call = Call.of(lambda: operation, channel.driver.now() + timeout)
             call.sink = request
             try:

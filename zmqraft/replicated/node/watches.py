@@ -49,7 +49,7 @@ _Range: TypeAlias = tuple[bytes, bytes | None]
 
 @dataclass(eq=False, slots=True)
 class _Group:
-    """Watchers of one space that have come equally far. They advance together, so an idle one costs almost nothing."""
+    """Watchers of one space at the same log position. They advance together, so an idle one costs almost nothing."""
 
     space: str
     wait: bool
