@@ -569,4 +569,11 @@ def test_one_wrong_clock_does_not_change_cluster_time(cluster: Cluster) -> None:
     assert peer.apply(shop.call, "hours ahead") == 0
     slept[0] = 8
     cluster.elect("b")
-    wait_for(lambda: peer.apply(shop.call, "hours ahead") == 8, "the time after the sleep")
+
+    def has_woken_up() -> bool:
+        # The sleep expires the client session, so the outcome of a call that was sent twice is unknown.
+        with contextlib.suppress(OutcomeUnknownError):
+            return bool(peer.apply(shop.call, "hours ahead") == 8)
+        return False
+
+    wait_for(has_woken_up, "the time after the sleep")
