@@ -159,7 +159,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.soc
         print(closed["too many connections"] >= 20)
         router.send_multipart([route, b"another response"])
         print(dealer.recv())
-        limits._OWN_DESCRIPTORS = "/missing"
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
         print(limits.connected_hosts(closed))
 """,
         tmp_path,
@@ -194,6 +194,48 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         tmp_path,
     )
     assert done.stdout == "False Counter()\n", done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_scans_do_not_release_gil_per_connection(tmp_path: Path) -> None:
+    """Beside a busy application thread, a scan of 1,000 connections stalled the peer for longer than an election."""
+    done = run_python(
+        f"""{_PRELUDE}
+import sys, threading
+
+def count_call(*_):
+    global calls
+    calls += 1
+
+def observe():
+    while True:
+        interruptions.add(calls)
+        time.sleep(0)
+
+limits._OVERLOAD_MIN, limits._watch_memory = 10, lambda stop: None
+with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+    port = router.bind_to_random_port("tcp://127.0.0.1")
+    with limits.track_listener(router, closed := Counter()):
+        for dealer in (dealers := [context.socket(zmq.DEALER) for _ in range(200)]):
+            dealer.connect(f"tcp://127.0.0.1:{{port}}")
+            dealer.send(b"request")
+        descriptors = [source_of(router.recv_multipart(copy=False)[1]) for _ in dealers]
+        calls, interruptions = 0, set()
+        sys.setswitchinterval(1000)
+        threading.Thread(target=observe, daemon=True).start()
+        sys.setprofile(count_call)
+        for descriptor in descriptors:
+            limits.mark_authenticated(descriptor)
+        limits.disconnect_oversized(closed)
+        limits.limit_connections()
+        hosts = limits.connected_hosts(closed)
+        sys.setprofile(None)
+        print(hosts, len(interruptions) < 50 or len(interruptions))
+        context.destroy(0)
+""",
+        tmp_path,
+    )
+    assert done.stdout == "Counter({'127.0.0.1': 200}) True\n", done.stderr
 
 
 def test_evicts_endless_message(tmp_path: Path) -> None:

@@ -10,6 +10,9 @@ message.
 
 A connection is authenticated once it has sent a complete message with the secret; see `mark_authenticated`. Clients
 that use libzmq reconnect automatically.
+
+The peer's thread scans the connections, so a scan must not release the GIL for each one, as `os.listdir`, `os.fstat` and
+`socket.socket.getsockname` do. Beside a busy application thread, every release costs up to a millisecond.
 """
 
 from __future__ import annotations
@@ -20,9 +23,10 @@ import functools
 import math
 import os
 import random
+import select
 import socket
-import stat
 import struct
+import sys
 import threading
 import time
 from collections import Counter
@@ -47,8 +51,10 @@ _OVERLOAD_MIN = 512
 _AUTH_TIMEOUT_MS = 100
 #: The number of descriptors that `limit_connections` samples, which takes about a millisecond.
 _SAMPLE_SIZE = 64
-#: Lists the file descriptors of this process, on Linux and macOS.
-_OWN_DESCRIPTORS = "/dev/fd"
+#: Describes this process, on Linux.
+_OWN_STATUS = "/proc/self/status"
+#: Holds a struct sockaddr_in6 or a struct sockaddr_in.
+_AddressBuffer = ctypes.c_char * 28
 #: The fields that `_tcp_info` reads from Linux's struct tcp_info.
 _TCP_INFO = struct.Struct("=44xI4xI72xQ8xI")
 #: Eviction penalty for unauthenticated connections. It exceeds any idle time.
@@ -66,6 +72,8 @@ _BASELINE_INTERVAL = 1.0
 _HARMLESS_SIZE = 256 * 1024
 
 _Result = TypeVar("_Result")
+#: A host and a port.
+_Address = tuple[str, int]
 
 
 @dataclass(eq=False)
@@ -80,7 +88,7 @@ class _Listener:
 
     def covers(self, host: str, port: int) -> bool:
         """Return whether a local address is this listener's. The application may use the port on another interface."""
-        return port == self.port and self.host in (host.partition("%")[0], "::" if ":" in host else "0.0.0.0")
+        return port == self.port and self.host in (host, "::" if ":" in host else "0.0.0.0")
 
 
 @dataclass
@@ -96,8 +104,8 @@ class _Client:
 
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
-#: Authenticated connections by inode number. Unlike descriptors, inode numbers are not reused quickly.
-_authenticated: dict[int, _Client] = {}
+#: Authenticated connections by descriptor and remote address. The descriptor alone would be reused too quickly.
+_authenticated: dict[tuple[int, _Address | None], _Client] = {}
 #: Stops the memory watchdog, which runs while there are listeners.
 _stop_watchdog = threading.Event()
 _lock = threading.Lock()
@@ -140,16 +148,13 @@ def track_listener(
 
 def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:
     """Record that a connection has sent a complete message with the secret. ``identity`` is its routing id."""
-    with contextlib.suppress(OSError):
-        _authenticated[os.fstat(descriptor).st_ino] = _Client(identity)
+    if (remote := _remote_address(descriptor)) is not None:
+        _authenticated[descriptor, remote] = _Client(identity)
 
 
 def is_authenticated(descriptor: int) -> bool:
     """Return whether a connection has sent a complete message with the secret."""
-    try:
-        return os.fstat(descriptor).st_ino in _authenticated
-    except OSError:
-        return False
+    return (descriptor, _remote_address(descriptor)) in _authenticated
 
 
 def _close_inherited() -> None:
@@ -172,18 +177,39 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
 
 
-def _has_listener_port(descriptor: int) -> bool:
-    """Return whether a descriptor may belong to a listener, without side effects on the descriptor."""
-    # On Linux and macOS, for IPv4 and IPv6, the port is in the third and fourth byte of an address.
-    address = ctypes.create_string_buffer(4)
-    _libc().getsockname(descriptor, address, ctypes.byref(ctypes.c_uint32(len(address))))
-    port = int.from_bytes(address.raw[2:], "big")
-    return any(listener.port == port for listener in _listeners)
+@functools.cache
+def _libc_with_gil() -> ctypes.PyDLL:
+    return ctypes.PyDLL(None)
+
+
+def _address(query: Callable[..., int], descriptor: int) -> _Address | None:
+    """Call getsockname or getpeername. Return None if that fails, or if the descriptor is not an IP socket."""
+    buffer = _AddressBuffer()
+    if query(descriptor, buffer, ctypes.byref(ctypes.c_uint32(len(buffer)))) != 0:
+        return None
+    data = buffer.raw
+    family = int.from_bytes(data[:2], sys.byteorder) if sys.platform == "linux" else data[1]
+    if family not in (socket.AF_INET, socket.AF_INET6):
+        return None
+    return socket.inet_ntop(family, data[4:8] if family == socket.AF_INET else data[8:24]), int.from_bytes(data[2:4])
+
+
+def _remote_address(descriptor: int) -> _Address | None:
+    return _address(_libc_with_gil().getpeername, descriptor)
+
+
+def _listener_of(descriptor: int) -> _Listener | None:
+    """Return the listener that has the local address of a descriptor, without side effects on the descriptor."""
+    if (address := _address(_libc_with_gil().getsockname, descriptor)) is not None:
+        for listener in _listeners:
+            if listener.covers(*address):
+                return listener
+    return None
 
 
 def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``action`` if the descriptor is a peer's listening or accepted socket. Otherwise return None."""
-    if not _has_listener_port(descriptor):
+    if (listener := _listener_of(descriptor)) is None:
         return None
     with contextlib.suppress(OSError):
         # After `socket.setdefaulttimeout`, Python makes every socket that it wraps non-blocking, unless the type has
@@ -191,11 +217,8 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
         kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
         borrowed = socket.socket(socket.AF_INET6, kind, 0, descriptor)
         try:
-            address = borrowed.getsockname()
-            if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM and type(address) is tuple:
-                for listener in _listeners:
-                    if listener.covers(str(address[0]), address[1]):
-                        return action(borrowed, listener)
+            if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM:
+                return action(borrowed, listener)
         finally:
             borrowed.detach()
     return None
@@ -203,13 +226,8 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
 
 def _with_connection(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``action`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
-
-    def if_connected(connection: socket.socket, listener: _Listener) -> _Result:
-        # Raises OSError for a listening socket. Shutting that down would make libzmq abort the process.
-        connection.getpeername()
-        return action(connection, listener)
-
-    return _with_peer_socket(descriptor, if_connected)
+    # A listening socket has no remote address. Shutting it down would make libzmq abort the process.
+    return None if _remote_address(descriptor) is None else _with_peer_socket(descriptor, action)
 
 
 def disconnect(descriptor: int, reason: str = "") -> None:
@@ -217,7 +235,7 @@ def disconnect(descriptor: int, reason: str = "") -> None:
 
     Does nothing if the descriptor has been reused for something other than a peer's connection.
     """
-    if not _has_listener_port(descriptor):
+    if _listener_of(descriptor) is None:
         return  # Closing a duplicate of a file would release the application's POSIX locks on it.
     try:
         # libzmq closes its descriptor as soon as the connection ends, and the number can then be reused.
@@ -242,10 +260,9 @@ def disconnect(descriptor: int, reason: str = "") -> None:
 
 def _clients() -> Iterator[tuple[int, _Client]]:
     """Yield ``(descriptor, client)`` for each authenticated connection."""
-    for descriptor in _descriptors():
-        with contextlib.suppress(OSError):
-            if (client := _authenticated.get(os.fstat(descriptor).st_ino)) is not None:
-                yield descriptor, client
+    for (descriptor, remote), client in _authenticated.copy().items():
+        if _remote_address(descriptor) == remote:
+            yield descriptor, client
 
 
 def disconnect_client(identity: bytes) -> None:
@@ -267,7 +284,7 @@ def disconnect_oversized(evictions: Counter[str]) -> None:
 
     size_max = _OVERSIZE_FACTOR * _frame_size_max()
     for descriptor, client in _clients():
-        sent = _with_connection(descriptor, size)
+        sent = _with_peer_socket(descriptor, size)
         if sent is None:
             continue
         if client.sent is None:
@@ -280,18 +297,32 @@ def connected_hosts(evictions: Counter[str]) -> Counter[str]:
     """Count the connections of the listener ``evictions`` by remote address. Empty while descriptors are exhausted."""
 
     def host(connection: socket.socket, listener: _Listener) -> str | None:
-        return str(connection.getpeername()[0]) if listener.evictions is evictions else None
+        remote = _remote_address(connection.fileno()) if listener.evictions is evictions else None
+        return None if remote is None else remote[0]
 
     with contextlib.suppress(OSError):
-        return Counter(filter(None, (_with_connection(int(name), host) for name in os.listdir(_OWN_DESCRIPTORS))))
+        return Counter(filter(None, (_with_peer_socket(descriptor, host) for descriptor in _open_descriptors())))
     return Counter()
 
 
+def _open_descriptors() -> list[int]:
+    """Return all file descriptors of this process. Raises OSError if none is free."""
+    if sys.platform != "linux":
+        return [*map(int, os.listdir("/dev/fd"))]
+    with open(_OWN_STATUS, "rb", buffering=0) as status:
+        table_size = int(status.read().partition(b"\nFDSize:")[2].split()[0])
+    candidates, poller = range(min(table_size, resource.getrlimit(resource.RLIMIT_NOFILE)[0])), select.poll()
+    for descriptor in candidates:
+        poller.register(descriptor, 0)
+    closed = {descriptor for descriptor, events in poller.poll(0) if events & select.POLLNVAL}
+    return [descriptor for descriptor in candidates if descriptor not in closed]
+
+
 def _descriptors() -> Iterable[int]:
-    """Return all file descriptors of this process."""
+    """Like `_open_descriptors`, but return all possible descriptors if none is free."""
     try:
-        return map(int, os.listdir(_OWN_DESCRIPTORS))
-    except OSError:  # Listing the directory needs a free descriptor.
+        return _open_descriptors()
+    except OSError:
         return range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
@@ -391,17 +422,15 @@ def _watch_memory(stop: threading.Event) -> None:
 
 def _sent_unauthenticated() -> dict[int, int]:
     """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
-    sent, known_inodes, open_inodes = {}, [*_authenticated], set()
+    # Copy the keys first: another thread may add connections during the scan.
+    sent, closed = {}, {*_authenticated.copy()}
     for descriptor in _descriptors():
-        with contextlib.suppress(OSError):
-            status = os.fstat(descriptor)
-            if status.st_ino in _authenticated:
-                open_inodes.add(status.st_ino)
-            elif stat.S_ISSOCK(status.st_mode):
-                sent[descriptor] = _with_connection(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
-    # Use the earlier copy of the keys: another thread may have added connections during the scan.
-    for inode in set(known_inodes) - open_inodes:
-        _authenticated.pop(inode, None)
+        if (remote := _remote_address(descriptor)) is not None:
+            closed.discard((descriptor, remote))
+            if (descriptor, remote) not in _authenticated:
+                sent[descriptor] = _with_peer_socket(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
+    for key in closed:
+        _authenticated.pop(key, None)
     return sent
 
 
@@ -414,14 +443,14 @@ def limit_connections() -> bool:
         Whether there is a flood of unauthenticated connections. If so, call again soon.
     """
     try:
-        descriptors = os.listdir(_OWN_DESCRIPTORS)
+        descriptors = _open_descriptors()
     except OSError as error:
         if error.errno in NO_DESCRIPTOR_ERRORS:
             _evict_idle()
         return False
     if len(descriptors) <= _OVERLOAD_MIN:
         return False
-    sample = [*map(int, _random.sample(descriptors, min(_SAMPLE_SIZE, len(descriptors))))]
+    sample = _random.sample(descriptors, min(_SAMPLE_SIZE, len(descriptors)))
     scores = {descriptor: score for descriptor in sample if (score := _with_connection(descriptor, _idle_score))}
     # Extrapolate from the sample, because most descriptors may belong to the application.
     count = len(descriptors) * len(scores) / len(sample)
