@@ -214,6 +214,31 @@ def test_stays_connected_to_a_slow_leader(caller: Caller) -> None:
     assert caller.session.counters.searches == 0
 
 
+def test_adds_no_load_to_a_busy_leader(caller: Caller) -> None:
+    """The probes, polls and retries of 1,000 clients made the leader slower still, until it lost an election."""
+    for is_first in (True, False, False):
+        caller.call("a")
+        batch = caller.batch()
+        caller.auto_reply_probes = is_first
+        caller.advance(0.8)
+        assert bool(caller.read()) == is_first
+        assert not caller.session.poll_urls
+        caller.respond(batch, Status.OK, [RETURNED])
+
+
+def test_failover_does_not_delay_the_next_probe(caller: Caller) -> None:
+    caller.call("a")
+    batch = caller.batch()
+    caller.advance(0.4)
+    caller.respond(batch, Status.LEADERSHIP_LOST, "2")
+    caller.respond(caller.batch(), Status.OK, [RETURNED])
+    caller.call("b")
+    caller.batch()
+    caller.auto_reply_probes = False
+    caller.advance(0.06)
+    assert [message.type for message in caller.read()] == [b"^"]
+
+
 def test_cancelled_calls_do_not_accumulate_without_a_leader(caller: Caller) -> None:
     retained = weakref.WeakSet[Future[bytes]]()
     for _ in range(10):

@@ -73,6 +73,8 @@ class Driver(ABC):
         self._keys: Keys | None = cast("Keys | None", options.keys)
         self._next_advance_at = math.inf
         self._next_progress_check_at = -math.inf
+        # The latest result of `next_time`. Until then, no timeout can fire.
+        self._due_at = -math.inf
         # Arrival times of the last complete reply and broadcast.
         self._replied_at = self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
@@ -172,7 +174,7 @@ class Driver(ABC):
         """Process expired timers, open and close connections as needed, and send until the socket would block."""
         if now >= self._next_advance_at:
             self._advance(now)
-        if now >= self._next_progress_check_at:
+        if now >= self._due_at and now >= self._next_progress_check_at:
             self._check_progress(now)
         self._session.tick(now)
         if self._feed is not None:
@@ -231,10 +233,12 @@ class Driver(ABC):
 
     def next_time(self) -> float | None:
         """Return the latest time at which `step` must be called, or None if no timer is pending."""
-        times = [self._session.next_time(), self._feed.next_time() if self._feed is not None else None]
-        if self._next_advance_at < math.inf:
-            times.append(self._next_advance_at)
-        return min((time for time in times if time is not None), default=None)
+        earliest = self._next_advance_at
+        for due in (self._session.next_time(), None if self._feed is None else self._feed.next_time()):
+            if due is not None and due < earliest:
+                earliest = due
+        self._due_at = earliest
+        return None if earliest == math.inf else earliest
 
     def _report_failure(self, cause: BaseException) -> ClosedError:
         """Return the error for all pending requests. Log the cause, unless the application terminated the context."""

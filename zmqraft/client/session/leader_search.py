@@ -37,6 +37,7 @@ class LeaderSearch:
         self._responded: dict[str, bool] = {}
         #: The connection diagnosis for each peer that did not respond.
         self._problems: dict[str, str] = {}
+        self._reported: list[tuple[str, str]] | None = None
         self.learn(())
 
     @property
@@ -51,13 +52,18 @@ class LeaderSearch:
     def add_seeds(self, seeds: Sequence[tuple[str | None, str]]) -> None:
         """Add permanent peers, which are probed first."""
         self._seeds += seeds
+        self._reported = None
         self._url_by_id.update((seed_id, url) for seed_id, url in seeds if seed_id is not None)
         self._order[:0] = dict.fromkeys(url for _, url in seeds if url not in self._order)
 
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
         """Replace the known members with the members that a peer has reported, ignoring unusable URLs."""
-        current = {}
-        for peer_id, text in list(peers)[:PEERS_MAX]:
+        reported = list(peers)[:PEERS_MAX]
+        # Every probe repeats the members, and parsing their URLs would cost more than several calls.
+        if reported == self._reported:
+            return
+        self._reported, current = reported, {}
+        for peer_id, text in reported:
             with contextlib.suppress(ConfigurationError):
                 url = parse_url(text)
                 if bool(split_key(url)[1]) == self.has_keys:

@@ -524,7 +524,12 @@ class ProtocolRequest(Request):
 
 def decode_cluster_info(frames: Sequence[bytes]) -> ClusterInfo:
     """Decode the reply to RequestConfig. Raises RemoteProtocolError."""
-    is_leader, leader_id, peers, cluster_id, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
+    return cluster_info(Protocols.REQUEST_CONFIGURATION.decode_response(frames))
+
+
+def cluster_info(fields: Sequence[Any]) -> ClusterInfo:
+    """Validate the decoded fields of the reply to RequestConfig. Raises RemoteProtocolError."""
+    is_leader, leader_id, peers, cluster_id, *_ = fields
     if not (isinstance(peers, list) and all(_is_peer(peer) for peer in peers)):
         raise RemoteProtocolError(f"RequestConfig reply: expected a list of [id, url] as peers, not {peers!r:.100}")
     members = tuple((peer[0], peer[1]) for peer in peers)

@@ -29,7 +29,8 @@ followers elect a successor within milliseconds, so the session polls at once, a
 
 Timeouts adapt to the link. They grow by the duration of the handshake, and do not run while a partial message is being
 transferred. Before abandoning a leader, the session also allows for the size of its requests, and backs off if the same
-leader has timed out before. It polls the other peers meanwhile, so failover is not delayed.
+leader has timed out before. It polls the other peers meanwhile, so failover is not delayed. Timeouts also grow with the
+latency that `on_latency` reports. Otherwise, the clients of an overloaded leader would add probes, polls and retries.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from zmqraft.client.session.requests import (
     Request,
     RequestContext,
     SessionCounters,
+    cluster_info,
     decode_cluster_info,
 )
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
@@ -96,6 +98,8 @@ _LARGE_SIZE = 64 * 1024
 _TRANSFER_RATE_MIN = 500_000
 #: Maximum request backoff, as a multiple of the RPC timeout.
 _BACKOFF_MAX = 16
+#: Maximum allowance for the latency of a busy leader, as a multiple of the RPC timeout.
+_QUEUE_DELAY_RATIO_MAX = 4
 #: Maximum probe backoff, as a multiple of the RPC timeout.
 _PROBE_BACKOFF_MAX = 4
 
@@ -188,7 +192,9 @@ class ClientSession:
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Whether the peer has responded on the current connection.
         self.has_response = False
-        self._base_timeout_s = self._timeout_s = timeout
+        self._base_timeout_s = timeout
+        #: What the timeout allows for the handshake of this connection, and for the queue of a busy leader.
+        self._setup_s = self._queue_delay_s = 0.0
         self._backoff = self._probe_backoff = 1
         self._has_probe_timed_out = False
         #: The peer that ``_backoff`` applies to.
@@ -245,6 +251,10 @@ class ClientSession:
     def request_count(self) -> int:
         """The number of requests that are in flight or waiting for a leader."""
         return len(self._requests)
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._base_timeout_s + self._setup_s + self._queue_delay_s
 
     def start(self, request: Request, now: float) -> None:
         """Start a request. Its sink may be called from within this method."""
@@ -327,7 +337,7 @@ class ClientSession:
         self.has_response = True
         # Allow twice the latency of this reply, so that probes do not add load to a busy leader.
         delay_s = min(2 * (now - request.touched_at), self._timeout_s * _POLL_DELAY_RATIO_MAX)
-        self._poll_delay_s = max(delay_s, self._poll_interval_s)
+        self._poll_delay_s = max(delay_s, self._poll_interval_s, self._queue_delay_s)
         self._poll_at = now + self._poll_delay_s
         self.poll_urls = ()
         is_prompt = self._backoff > 1 and request.id in self._requests and now < request.touched_at + self._timeout_s
@@ -355,7 +365,7 @@ class ClientSession:
                 self._probe(now)
             else:
                 self._become_ready(now)
-        self._timeout_s = self._base_timeout_s + setup_s
+        self._setup_s = setup_s
         self._connected_at = now
         self.on_progress(now)
 
@@ -461,8 +471,7 @@ class ClientSession:
         deadline = request.deadline
         if not isinstance(deadline, IdleDeadline):
             return deadline
-        timeout, setup_s = deadline.timeout, self._timeout_s - self._base_timeout_s
-        return max(deadline, self._transfer_at + timeout) + setup_s + transfer_time_s(request)
+        return max(deadline, self._transfer_at + deadline.timeout) + self._setup_s + transfer_time_s(request)
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
@@ -483,6 +492,11 @@ class ClientSession:
         """Record the cluster members, as pairs of id and URL, for later searches."""
         if self.follows_leader:
             self._peers.learn((peer_id, self.local_urls.get(peer_id, url)) for peer_id, url in peers)
+
+    def on_latency(self, latency_s: float) -> None:
+        """Allow twice this latency before the next probe, and add it to the RPC timeout."""
+        self._queue_delay_s = min(2 * latency_s, _QUEUE_DELAY_RATIO_MAX * self._base_timeout_s)
+        self._poll_delay_s = max(self._poll_interval_s, self._queue_delay_s)
 
     def on_commit(self, request: Request, index: int, now: float) -> None:
         """Complete a request whose success proves that the leader can commit."""
@@ -626,7 +640,7 @@ class ClientSession:
         self.link += 1
         self.url = url
         self.is_zmqraft = self.has_response = False
-        self._timeout_s = self._base_timeout_s
+        self._setup_s = 0.0
         self._progress_at = self._extended_until = -math.inf
         self._connected_at = math.inf
         self._outbox.clear()
@@ -695,7 +709,8 @@ class ClientSession:
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
         """Handle the reply to a probe. Raises RemoteProtocolError if it is malformed."""
-        info = decode_cluster_info(frames)
+        fields = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
+        info = cluster_info(fields)
         del self._probes[probe.id]
         self.stop_waiting(probe)
         if self._phase is _Phase.PROBING and self._is_other_cluster(info):
@@ -703,7 +718,7 @@ class ClientSession:
             return
         self.learn(info.peers)
         # Only zmqraft peers send the cluster id frame. It is empty until the first commit.
-        self.is_zmqraft = Protocols.REQUEST_CONFIGURATION.decode_response(frames)[3] is not None
+        self.is_zmqraft = fields[3] is not None
         if info.is_leader:
             self.cluster_id = self.cluster_id or info.cluster_id
         if self._phase is _Phase.PROBING:

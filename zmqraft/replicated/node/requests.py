@@ -130,12 +130,14 @@ class _Rpc(Request):
     """One message and its calls."""
 
     __slots__ = (
+        "_link",
         "_retransmit_at",
         "_session",
         "attempts",
         "calls",
         "is_local",
         "lane",
+        "link_sent_at",
         "liveness",
         "operation",
         "queue",
@@ -150,7 +152,9 @@ class _Rpc(Request):
         self.operation = operation
         self.calls = calls
         self.queue = queue
-        self.sent_at = now
+        #: When it was first sent at all, and over the current connection. The latter excludes a failover.
+        self.sent_at = self.link_sent_at = now
+        self._link = session.link
         self.lane: _Lane | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
@@ -163,6 +167,8 @@ class _Rpc(Request):
         self.liveness = Liveness.REPLIES_ONCE if isinstance(operation, Watch) and operation.wait else Liveness.REPLIES
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
+        if self._link != self._session.link:
+            self._link, self.link_sent_at = self._session.link, now
         # The leader must also send the effects to its followers. Another copy would compete with them for the link.
         self._retransmit_at = now + transfer_time_s(self)
         return True
@@ -330,9 +336,10 @@ class CallSession(ClientSession):
 
     def _flush(self, now: float) -> None:
         commands, queries, singles = self._queues.values()
-        self._idle_lanes = [lane for lane in self._idle_lanes if now < lane.used_at + _SESSION_IDLE_MAX]
-        while commands.is_ready and self._idle_lanes:
-            if calls := self._take(commands, now):
+        while self._idle_lanes and commands.is_ready:
+            if now >= self._idle_lanes[-1].used_at + _SESSION_IDLE_MAX:
+                self._idle_lanes.pop()
+            elif calls := self._take(commands, now):
                 lane = self._idle_lanes.pop()
                 lane.number += 1
                 member_id = None if self._route is None else self._member_id
@@ -424,6 +431,8 @@ class CallSession(ClientSession):
         if rpc.lane is not None:
             rpc.lane.used_at = now
         rpc.queue.round_trip = now - rpc.sent_at
+        if not rpc.is_local:
+            self.on_latency(now - rpc.link_sent_at)
         self._retire(rpc)
         calls = rpc.calls
         # The results of calls that were not run sort last.

@@ -11,8 +11,8 @@ message.
 A connection is authenticated once it has sent a complete message with the secret; see `mark_authenticated`. Clients
 that use libzmq reconnect automatically.
 
-The peer's thread scans the connections, so a scan must not release the GIL for each one, as `os.listdir`, `os.fstat` and
-`socket.socket.getsockname` do. Beside a busy application thread, every release costs up to a millisecond.
+The peer's thread scans the connections, so a scan must not release the GIL for each one, as `os.listdir`, `os.fstat`
+and `socket.socket.getsockname` do. Beside a busy application thread, every release costs up to a millisecond.
 """
 
 from __future__ import annotations
