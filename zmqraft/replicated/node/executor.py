@@ -153,6 +153,8 @@ class Executor:
         self._clock = clock
         self._propose = propose
         self._proposed_cost = 0
+        # The system's generator would release the GIL for each entry.
+        self._entry_ids = Random(services.random.getrandbits(128))
         # The state after the last proposal, and the changes of the current round.
         self._store = store
         self._spaces, self._revision = store.spaces, store.revision
@@ -245,7 +247,7 @@ class Executor:
             self._commit(writes, msgpack.packb((writes.revision, caller, name, writes.writes)))
 
     def _seal(self) -> None:
-        previous, entry_id = self._store, self._services.random.randbytes(_ENTRY_ID_SIZE)
+        previous, entry_id = self._store, self._entry_ids.randbytes(_ENTRY_ID_SIZE)
         origin = previous.origin or entry_id
         store = Store(self._spaces, origin, entry_id, self._revision, self._time_us, self._uptime_us, self._term)
         payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
