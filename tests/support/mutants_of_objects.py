@@ -17,7 +17,7 @@ from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.codec import Scope
 from zmqraft.replicated.store.locks import Locks
-from zmqraft.replicated.watch import _Cursor
+from zmqraft.replicated.watch import _Cursor, _Request
 from zmqraft.server.engine.clients.requests import ClientRequests
 
 OBJECTS = (
@@ -205,6 +205,12 @@ OBJECTS = (
         "",
         changed(Watches, "_skip_snapshot", " and changed_at <= group.revision", ""),
         "unit/replicated/test_watches.py::test_compaction_fails_only_watchers_that_lack_changes",
+    ),
+    Mutant(
+        "objects: a watch misses that a response was lost",
+        "",
+        changed(_Request, "set_result", "case (operation.revision,", "case (_,"),
+        "unit/replicated/test_watches.py::test_stream_notices_lost_response",
     ),
     Mutant(
         "objects: a watch does not update the earlier pages of the contents",

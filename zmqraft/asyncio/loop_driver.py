@@ -188,7 +188,7 @@ class LoopDriver(Driver):
     def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(zmq_socket.getsockopt(zmq.FD))
         self._descriptors[zmq_socket] = descriptor
-        self.loop.add_reader(descriptor, self.wake)
+        self.loop.add_reader(descriptor, self._on_readable)
         self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
@@ -196,6 +196,10 @@ class LoopDriver(Driver):
         with contextlib.suppress(RuntimeError):
             self.loop.remove_reader(self._descriptors.pop(zmq_socket))
             self.loop.remove_reader(monitor_fd)
+
+    def _on_readable(self) -> None:
+        if not self._is_scheduled:
+            self._iterate()
 
     def _on_connection_event(self) -> None:
         super()._on_connection_event()

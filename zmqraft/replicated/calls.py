@@ -102,8 +102,8 @@ class Channel:
         self.session = session
         #: The process in which the driver runs.
         self.process_id = os.getpid()
-        #: The requests in flight that watches can share, by process id and operation.
-        self.watch_requests: dict[object, Any] = {}
+        #: The pending responses that watches can share, by process id and operation.
+        self.watch_replies: dict[object, Any] = {}
 
     def close(self) -> None:
         """Fail the pending calls, and stop the driver. Idempotent."""

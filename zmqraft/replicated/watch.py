@@ -1,7 +1,7 @@
 """`Watch`, the stream of a table's contents and changes, for every kind of caller.
 
 A watch is a cursor in the caller's process. The cluster keeps nothing for it between two requests, so any leader can
-continue it, and a slow reader only costs the page that it holds.
+continue it. A request streams changes for a short time and up to a page, which is all that a slow reader costs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from zmqraft.errors import CommandError, HistoryLostError, RequestTimeoutError, 
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response
+from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
 from zmqraft.replicated.store.transaction import decode_at
@@ -28,8 +28,8 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _W = TypeVar("_W")
 
-#: Seconds after which a long poll is sent again. The session does not retransmit it if the response is lost.
-_LONG_POLL_TIMEOUT: Final = 2 * WATCH_WAIT
+#: Seconds after which a stream is requested again. The session does not retransmit it if its last response is lost.
+_STREAM_TIMEOUT: Final = 2 * WATCH_WAIT
 #: Seconds after which any other request is replaced, so that one whose watch was abandoned does not stay forever.
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
@@ -79,24 +79,50 @@ def key_bounds(prefix: Any, start: Any, stop: Any) -> tuple[bytes, bytes | None]
     return prefix_range(prefix)
 
 
-class _Request:
-    """The `Sink` of a request, for which several watches can wait. It leaves ``requests`` when it is done."""
+class _Reply:
+    """One response to a request, for which several watches can wait."""
 
-    def __init__(self, requests: dict[object, _Request], key: object) -> None:
+    def __init__(self) -> None:
         self.outcome: Response | BaseException | None = None
+        #: The next response of a stream.
+        self.successor: _Reply | None = None
         self.signals: list[Signal] = []
-        self._requests, self._key = requests, key
+
+
+class _Request:
+    """The `Sink` of a request. Until its first response, other watches can find it in ``shared``."""
+
+    def __init__(self, operation: Operation, shared: dict[object, _Reply], key: object) -> None:
+        #: What to send after a failover. A stream continues from its latest response.
+        self.operation = operation
+        self.reply = _Reply()
+        self._shared, self._key = shared, key
 
     def done(self) -> bool:
-        return self.outcome is not None
+        return self.reply.outcome is not None
 
-    def set_result(self, result: Response | BaseException, /) -> None:
-        self._requests.pop(self._key, None)
-        self.outcome = result
-        for signal in self.signals:
+    def set_result(self, response: Response, /) -> None:
+        reply, operation = self.reply, self.operation
+        if isinstance(operation, messages.Watch):
+            match response.value:
+                case (operation.revision, int(revision), _):
+                    if response.status is Status.PARTIAL:
+                        self.operation = operation._replace(revision=revision, position=response.position)
+                        self.reply = reply.successor = _Reply()
+                case _:
+                    self._finish(reply, RequestTimeoutError("an earlier response was lost"))
+                    return
+        self._finish(reply, response)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._finish(self.reply, exception)
+
+    def _finish(self, reply: _Reply, outcome: Response | BaseException) -> None:
+        if self._shared.get(self._key) is reply:
+            del self._shared[self._key]
+        reply.outcome = outcome
+        for signal in reply.signals:
             signal.set()
-
-    set_exception = set_result
 
 
 class _Cursor:
@@ -120,7 +146,7 @@ class _Cursor:
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
-        self._request: tuple[_Request, Signal] | None = None
+        self._reply: _Reply | None = None
         self._is_reading = False
         self._process_id = os.getpid()
 
@@ -129,7 +155,7 @@ class _Cursor:
         channel.check()
         if self._process_id != channel.process_id:
             # The response to a request from before a fork only reaches the parent.
-            self._process_id, self._request, self._is_reading = channel.process_id, None, False
+            self._process_id, self._reply, self._is_reading = channel.process_id, None, False
         if self._is_reading:
             raise RuntimeError(f"only one task or thread at a time can read a watch of {space}")
         self._is_reading = True
@@ -154,14 +180,14 @@ class _Cursor:
     async def _fetch(self, deadline: float) -> None:
         space, _, start, stop, _ = self._selection
         if self._rest is None:
-            watch = messages.Watch(space, start, stop, self._revision, self._position)
-            _, (self._revision, changes), self._position = await self._send(watch, deadline)
+            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=True)
+            _, (_, self._revision, changes), self._position = await self._send(watch, deadline)
             self._changes.extend(changes)
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
             watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False)
-            _, (self._revision, changes), position = await self._send(watch, deadline)
+            _, (_, self._revision, changes), position = await self._send(watch, deadline)
             # The later changes are fetched again, together with those of the page.
             self._changes.extend(change for change in changes if change[0] <= page.value[0])
             self._position = min(position, page.position)
@@ -189,37 +215,38 @@ class _Cursor:
         """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
         channel = self.caller._channel
         while True:
-            request, signal = self._request = self._request or self._start(operation)
-            while not request.done():
-                if not await signal.wait(deadline) and channel.driver.now() >= deadline and not request.done():
-                    raise self._timeout_error()
-            self._request = None
-            if isinstance(request.outcome, Response):
-                return request.outcome
-            if not isinstance(request.outcome, RequestTimeoutError | None):
-                raise request.outcome
+            reply = self._reply = self._reply or self._start(operation)
+            if reply.outcome is None:
+                reply.signals.append(signal := self.caller._new_signal())
+                while reply.outcome is None:
+                    if not await signal.wait(deadline) and channel.driver.now() >= deadline and reply.outcome is None:
+                        raise self._timeout_error()
+            self._reply = reply.successor
+            if isinstance(reply.outcome, Response):
+                return reply.outcome
+            if not isinstance(reply.outcome, RequestTimeoutError):
+                raise reply.outcome
 
     def _timeout_error(self) -> RequestTimeoutError:
         return RequestTimeoutError(f"no change of {self._selection.space} has arrived within {self._timeout:g} s")
 
-    def _start(self, operation: Operation) -> tuple[_Request, Signal]:
-        channel, signal = self.caller._channel, self.caller._new_signal()
-        long_poll = operation if isinstance(operation, messages.Watch) and operation.wait else None
+    def _start(self, operation: Operation) -> _Reply:
+        channel = self.caller._channel
+        stream = operation if isinstance(operation, messages.Watch) and operation.is_stream else None
         # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
-        is_shared = long_poll is not None and long_poll.position is not None
-        requests, key = channel.watch_requests if is_shared else {}, (self._process_id, operation)
-        request = requests.setdefault(key, new := _Request(requests, key))
-        request.signals.append(signal)
-        if request is new:
-            timeout = _REQUEST_TIMEOUT if long_poll is None else _LONG_POLL_TIMEOUT
-            call = Call.of(lambda: operation, channel.driver.now() + timeout)
+        shared = channel.watch_replies if stream is not None and stream.position is not None else {}
+        request = _Request(operation, shared, key := (self._process_id, operation))
+        reply: _Reply = shared.setdefault(key, request.reply)
+        if reply is request.reply:
+            timeout = _REQUEST_TIMEOUT if stream is None else _STREAM_TIMEOUT
+            call = Call.of(lambda: request.operation, channel.driver.now() + timeout)
             call.sink = request
             try:
                 self.caller._submit(call)
             except BaseException:
                 request.set_exception(RequestTimeoutError("the request was not sent"))  # the others send it again
                 raise
-        return request, signal
+        return reply
 
 
 class Watch(Generic[_K, _V]):

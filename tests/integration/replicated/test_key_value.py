@@ -109,7 +109,7 @@ def test_slow_watcher_catches_up_until_compaction(single: Cluster) -> None:
     peer.apply(kv.delete, "00")
     single.compact("a")
     with pytest.raises(HistoryLostError, match="watch again without a revision"):
-        next(watch)
+        next(kv.watch(peer, revision=watch.revision, timeout=WAIT_TIMEOUT_S))
     assert take(KeyValue.watch(single.client(), timeout=WAIT_TIMEOUT_S), 19) == [*values.items()][1:]
 
 

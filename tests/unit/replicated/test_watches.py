@@ -47,7 +47,9 @@ class Cluster(BlockingCaller):
         self.states = [State()]
         #: Every write to the table, as ``(revision, key, value)``.
         self.history: list[tuple[int, str, Any]] = []
-        self.wake_count = 0
+        self.wake_count = self.request_count = 0
+        #: The number of responses to drop.
+        self.lost_count = 0
         self._entry_size_max = entry_size_max
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
@@ -142,18 +144,24 @@ class Cluster(BlockingCaller):
             else:
                 self._wake_at = next(self._steps)
 
-    def _respond(self, request: Any, frame: bytes) -> None:
+    def _respond(self, request: Any, frame: bytes, is_last: bool = True) -> None:
         if (call := request.call) in self._pending:
-            self._pending.remove(call)
-            if (response := messages.decode_response([frame])).status is Status.OK:
+            if is_last:
+                self._pending.remove(call)
+            response = messages.decode_response([frame])
+            assert is_last == (response.status is not Status.PARTIAL)
+            if self.lost_count:
+                self.lost_count -= 1
+            elif response.status is Status.REFUSED:
+                call.fail(messages.decode_refusal(response.value))
+            elif not call.sink.done():
                 call.sink.set_result(response)
-            else:
-                call.sink.set_exception(messages.decode_refusal(response.value))
 
     # --- the caller ---
 
     def _submit(self, call: Call) -> None:
         self._pending.append(call)
+        self.request_count += 1
         operation = messages.decode_request(*messages.encode_request(call.operation()))
         request = SimpleNamespace(operation=operation, call=call)
         if isinstance(operation, ReadTable):
@@ -422,6 +430,27 @@ def test_slow_watcher_holds_one_page(cluster: Cluster, monkeypatch: pytest.Monke
     assert max(sizes) < 5
 
 
+def test_streams_changes_up_to_a_limit(cluster: Cluster) -> None:
+    assert not drain(watch := cluster.watch(timeout=0.001))
+    request_count = cluster.request_count
+    for number in range(200):
+        cluster.write({"a": number})
+        cluster.run()
+    assert not cluster._pending, "the leader stops sending to a reader that is behind"
+    assert [change.value for change in drain(watch, 128)] == [*range(128)]
+    assert cluster.request_count == request_count
+    assert [change.value for change in drain(watch)] == [*range(128, 200)]
+
+
+def test_stream_notices_lost_response(cluster: Cluster) -> None:
+    assert not drain(watch := cluster.watch(timeout=0.001))
+    for number in range(3):
+        cluster.lost_count = number == 1
+        cluster.write({"a": number})
+        cluster.run()
+    assert [change.value for change in drain(watch)] == [0, 1, 2]
+
+
 def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     watchers = [cluster.watch(f"{number}/", timeout=0.001) for number in range(100)]
     assert not any(map(drain, watchers))
@@ -432,7 +461,7 @@ def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monke
     decoded, decode = list[bytes](), entries.decode
     monkeypatch.setattr(entries, "decode", lambda data: decoded.append(data) or decode(data))  # type: ignore[func-returns-value]
     cluster.run()
-    assert (len(decoded), len(cluster._pending)) == (1, 99)
+    assert (len(decoded), len(cluster._pending)) == (1, 100)
     assert next(watchers[7]).value == 1
 
 

@@ -28,7 +28,8 @@ class Kind(enum.IntEnum):
 
     COMMAND = enum.auto()
     QUERY = enum.auto()
-    #: Alone, as the `Operation` that `Call.operation` returns at each attempt. The result is the `Response`.
+    #: Alone, as the `Operation` that `Call.operation` returns at each attempt. The result is the `Response`. The sink
+    #: of a stream gets each response, for as long as it is not done.
     OPERATION = enum.auto()
 
 

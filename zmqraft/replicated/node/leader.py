@@ -83,13 +83,13 @@ class _Pending:
         self._size += request.size
         return None
 
-    def remove(self, request: Request) -> bool:
-        """Remove a request, and return whether it was pending."""
-        if self.requests.get(key := request.route or request) is not request:
-            return False
-        del self.requests[key]
+    def __contains__(self, request: Request) -> bool:
+        return self.requests.get(request.route or request) is request
+
+    def remove(self, request: Request) -> None:
+        """Remove a pending request."""
+        del self.requests[request.route or request]
         self._size -= request.size
-        return True
 
 
 class Leader:
@@ -212,9 +212,12 @@ class Leader:
             self._transfers = {key: each for key, each in self._transfers.items() if now < each[1]}
         return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
 
-    def _respond(self, request: Request, response: Response | bytes) -> None:
-        if not (self._writes.remove(request) or self._reads.remove(request)):
+    def _respond(self, request: Request, response: Response | bytes, is_last: bool = True) -> None:
+        pending = self._writes if request in self._writes else self._reads
+        if request not in pending:
             return
+        if is_last:
+            pending.remove(request)
         if request.route is None or self._engine.unread.has_capacity(request.route[0]):
             request.reply(response if isinstance(response, bytes) else response.encode())
         else:

@@ -124,8 +124,8 @@ class ReadTable(NamedTuple):
 class Watch(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
-    The value is ``(revision, changes)``: the revision to continue from, and each `RecordChange` up to it, ordered by
-    revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
+    The value is ``(after, revision, changes)``: each `RecordChange` from one revision, exclusively, up to the other,
+    ordered by revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
     """
 
     #: The space of a `Table`, such as ``BoxOffice.seats``.
@@ -137,6 +137,8 @@ class Watch(NamedTuple):
     position: Position | None = None
     #: Whether to wait if there are no changes yet.
     wait: bool = True
+    #: Whether to continue after a response, which then has `Status.PARTIAL`, until the wait ends or a page is full.
+    is_stream: bool = False
 
 
 Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch
@@ -181,12 +183,12 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                 return ReadEntries(index, term)
             case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
                 return ReadTable(space, start, stop)
-            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(wait)):
+            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
                 match seen:
                     case None if revision >= 0:
-                        return Watch(space, start, stop, revision, None, wait)
+                        return Watch(space, start, stop, revision, None, *fields[-2:])
                     case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
-                        return Watch(space, start, stop, revision, Position(origin, term, index), wait)
+                        return Watch(space, start, stop, revision, Position(origin, term, index), *fields[-2:])
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
@@ -236,6 +238,8 @@ class Status(enum.IntEnum):
     REFUSED = 4
     #: The request was not run, for the reason in the value. Submit its calls again after a delay. Never for `Commands`.
     POSTPONED = 5
+    #: Like OK, but more responses follow. Only for a `Watch` that asks for a stream.
+    PARTIAL = 6
 
 
 class Response(NamedTuple):

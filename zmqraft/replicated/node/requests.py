@@ -50,6 +50,7 @@ _SWEEP_INTERVAL, _SWEEP_INTERVAL_PER_CALL = 0.005, 10e-6
 #: Cancelled calls are also swept whenever the queues have doubled, from this length on.
 _SWEEP_COUNT_MIN: Final = 4096
 _RPC_TIMEOUT: Final = 0.5
+_WATCH_PROBE_DELAY: Final = 0.4
 _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
 
@@ -383,6 +384,12 @@ class CallSession(ClientSession):
         if was_idle and route is not None:
             self.follow(route.leader_id, [*route.urls.items()], now)
 
+    def await_reply(self, request: Request, now: float) -> None:
+        super().await_reply(request, now)
+        # A watch is expected to wait, so it is no reason for an early probe, unless the leader refuses connections.
+        if request.liveness is Liveness.REPLIES_ONCE and len(self._waiting) == 1 and self._refused_at is None:
+            self._poll_at = max(self._poll_at, now + _WATCH_PROBE_DELAY)
+
     # --- responses ----------------------------------------------------------------------------------------------------
 
     def _on_local_response(self, rpc: _Rpc, frame: bytes, now: float) -> None:
@@ -414,6 +421,12 @@ class CallSession(ClientSession):
             else:
                 self._retire(rpc)
                 rpc.queue.requeue(rpc.calls)
+        elif status is Status.PARTIAL:
+            if rpc.queue is not self._queues[Kind.OPERATION] or not rpc.calls:
+                raise RemoteProtocolError("only a watch can have several responses")
+            if not rpc.is_local:
+                self.await_reply(rpc, now)
+            self._complete(position, rpc.calls, [response])
         elif rpc is self._opening:
             if not isinstance(value, bytes):
                 raise RemoteProtocolError("the response does not have a session id")

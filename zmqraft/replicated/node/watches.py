@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter, itemgetter
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, TypeVar
 
 from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError
@@ -37,6 +37,8 @@ from zmqraft.replicated.store.records import TABLE, changed_at_in_snapshot
 
 _T = TypeVar("_T")
 
+#: The minimum bytes that a response counts toward the page of a stream. This bounds what a slow reader has to queue.
+_RESPONSE_SIZE_MIN: Final = 2048
 #: The number of revisions after which an earlier state is released, because it keeps replaced records in memory.
 _STATE_AGE_MAX: Final = 10_000
 
@@ -45,6 +47,15 @@ _REPLACED: Final = "the cluster has another history, as after a recovery or a re
 
 
 _Range: TypeAlias = tuple[bytes, bytes | None]
+
+
+@dataclass(slots=True)
+class _Watcher:
+    request: Request
+    #: The revision of the request, or of its latest response.
+    revision: int
+    #: The bytes that may still be sent before the last response.
+    credit: int
 
 
 @dataclass(eq=False, slots=True)
@@ -59,7 +70,7 @@ class _Group:
     revision: int
     #: ... nor up to this position, which is None until the entry of the revision is found.
     position: Position | None
-    requests: dict[_Range, list[Request]]
+    watchers: dict[_Range, list[_Watcher]]
 
     @property
     def index(self) -> int:
@@ -71,8 +82,8 @@ class _Group:
 
     def absorb(self, other: _Group) -> None:
         self.deadline = min(self.deadline, other.deadline)
-        for keys, requests in other.requests.items():
-            self.requests.setdefault(keys, []).extend(requests)
+        for keys, watchers in other.watchers.items():
+            self.watchers.setdefault(keys, []).extend(watchers)
 
 
 @dataclass(slots=True)
@@ -120,7 +131,7 @@ class Watches:
         state: The applied state.
         now: Returns the monotonic time in seconds.
         call_soon: Runs a function in the peer's thread.
-        respond: Sends an encoded response, in the peer's thread.
+        respond: Sends an encoded response, in the peer's thread. Its last argument is whether that ends the request.
         start_worker: Starts the worker, at the first watch.
     """
 
@@ -130,7 +141,7 @@ class Watches:
         state: State,
         now: Callable[[], float],
         call_soon: Callable[[Callable[[], None]], object],
-        respond: Callable[[Request, bytes], None],
+        respond: Callable[[Request, bytes, bool], None],
         start_worker: Callable[[str, Steps[None]], Worker],
     ) -> None:
         self._log = log
@@ -146,7 +157,7 @@ class Watches:
         self._recent: EntryBatch | None = None
         self._inbox: deque[_Group] = deque()
         self._groups: list[_Group] = []
-        self._outbox: list[tuple[list[Request], bytes]] = []
+        self._outbox: list[tuple[Request, bytes, bool]] = []
         self._spaces: set[str] = set()
 
     def close(self) -> None:
@@ -169,13 +180,15 @@ class Watches:
         if self._recent is not None and self._recent.first_index <= first:
             self._recent = None
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
-            self._respond(request, _lost(watch, _REPLACED))
+            self._respond(request, _lost(watch.space, watch.revision, _REPLACED), True)
         # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
         elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:
-            self._respond(request, _lost(watch, _COMPACTED if seen.log_index < first else _REPLACED))
+            reason = _COMPACTED if seen.log_index < first else _REPLACED
+            self._respond(request, _lost(watch.space, watch.revision, reason), True)
         else:
-            deadline, requests = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [request]}
-            self._inbox.append(_Group(watch.space, watch.wait, deadline, watch.revision, seen, requests))
+            watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
+            deadline, watchers = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [watcher]}
+            self._inbox.append(_Group(watch.space, watch.wait, deadline, watch.revision, seen, watchers))
             self._worker = self._worker or self._start_worker("watches", self._steps())
             self._worker.wake()
 
@@ -193,10 +206,9 @@ class Watches:
     def _read_log(self, first: int, last: int) -> EntryBatch | None:
         return self._log.read(first, last, PAGE_SIZE) if first > self._log.snapshot.index else None
 
-    def _respond_all(self, responses: list[tuple[list[Request], bytes]]) -> None:
-        for requests, frame in responses:
-            for request in requests:
-                self._respond(request, frame)
+    def _respond_all(self, responses: list[tuple[Request, bytes, bool]]) -> None:
+        for response in responses:
+            self._respond(*response)
 
     # --- the worker ---------------------------------------------------------------------------------------------------
 
@@ -211,19 +223,20 @@ class Watches:
             yield from self._serve(before, state)
             now = self._now()
             for group in self._groups:
-                if group.requests and group.deadline <= now and group.position is not None:
-                    self._send(group, {keys: [] for keys in group.requests})
+                if group.watchers and group.deadline <= now and group.position is not None:
+                    self._send(group, {keys: [] for keys in group.watchers}, may_continue=False)
             self._merge_groups()
             if self._outbox:
                 responses, self._outbox = self._outbox, []
-                self._call_soon(partial(self._respond_all, responses))
+                # Wait, so that a busy peer sends fewer and larger responses instead of falling behind.
+                yield from self._in_peer_thread(partial(self._respond_all, responses))
             is_behind = any(each.index < state.position.log_index for each in self._groups)
             if not (self._inbox or self._has_changes or is_behind):
                 yield min((each.deadline for each in self._groups), default=math.inf)
 
     def _merge_groups(self) -> None:
         merged: dict[object, _Group] = {}
-        for group in filter(attrgetter("requests"), self._groups):
+        for group in filter(attrgetter("watchers"), self._groups):
             first = merged.setdefault((group.space, group.wait, group.revision, group.position), group)
             if first is not group:
                 first.absorb(group)
@@ -250,20 +263,30 @@ class Watches:
             elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
                 self._refuse(group, f"the table was dropped at revision {dropped_at}")
             else:
-                changes = piece.select(group.space, group.requests, group.revision)
+                changes = piece.select(group.space, group.watchers, group.revision)
                 group.advance(piece.end, piece.revision)
-                self._send(group, changes)
+                self._send(group, changes, may_continue=True)
 
-    def _send(self, group: _Group, changes: dict[_Range, list[RecordChange]]) -> None:
+    def _send(self, group: _Group, changes: dict[_Range, list[RecordChange]], *, may_continue: bool) -> None:
         assert group.position is not None
         for keys, selected in changes.items():
-            frame = Response(Status.OK, (group.revision, selected), group.position).encode()
-            self._outbox.append((group.requests.pop(keys), frame))
+            size = max(sum(len(key) + len(record or b"") for _, key, record in selected), _RESPONSE_SIZE_MIN)
+            frames: dict[tuple[int, bool], bytes] = {}
+            for watcher in group.watchers.pop(keys):
+                watcher.credit -= size
+                after, is_last = watcher.revision, watcher.credit <= 0 or not may_continue
+                if (after, is_last) not in frames:
+                    status, value = Status.OK if is_last else Status.PARTIAL, (after, group.revision, selected)
+                    frames[after, is_last] = Response(status, value, group.position).encode()
+                self._outbox.append((watcher.request, frames[after, is_last], is_last))
+                if not is_last:
+                    watcher.revision = group.revision
+                    group.watchers.setdefault(keys, []).append(watcher)
 
     def _refuse(self, group: _Group, reason: str) -> None:
-        for requests in group.requests.values():
-            self._outbox += [([each], _lost(cast(Watch, each.operation), reason)) for each in requests]
-        group.requests.clear()
+        for watchers in group.watchers.values():
+            self._outbox += [(each.request, _lost(group.space, each.revision, reason), True) for each in watchers]
+        group.watchers.clear()
 
     def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
         results: list[_T] = []
@@ -366,6 +389,6 @@ def _continues(batch: EntryBatch) -> bool:
     return batch.type(0) == EntryType.STATE and entries.is_later_fragment(batch.payload(0))
 
 
-def _lost(watch: Watch, reason: str) -> bytes:
-    message = f"cannot watch {watch.space} after revision {watch.revision}: {reason}; watch again without a revision"
+def _lost(space: str, revision: int, reason: str) -> bytes:
+    message = f"cannot watch {space} after revision {revision}: {reason}; watch again without a revision"
     return Response(Status.REFUSED, refusal(HistoryLostError(message))).encode()
