@@ -465,6 +465,15 @@ def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monke
     assert next(watchers[7]).value == 1
 
 
+def test_releases_old_state(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would keep every record in memory that other tables have replaced since."""
+    monkeypatch.setattr(watches, "_STATE_AGE_MAX", 5)
+    assert not drain(cluster.watch(timeout=0.001))
+    for _ in range(20):
+        cluster.commit([("other", b"", b"")])
+    assert cluster._watches._state_before.store.revision > cluster.revision - 8
+
+
 def test_equal_watches_share_one_request(cluster: Cluster) -> None:
     watchers = [cluster.watch("a", timeout=0.001) for _ in range(100)]
     assert not any(map(drain, watchers))
