@@ -6,22 +6,26 @@ import asyncio
 import contextlib
 import itertools
 import signal
-import time
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import zmq
 
 import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S, free_url, write_config
 from support.local_cluster import wait_for
 from support.process import PROXIED
 from support.process_cluster import SECRET, ProcessCluster
 from support.tcp_proxy import Link, Links
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
+from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.loading import load_settings
+from zmqraft.server.engine.engine import Engine
 
 #: The response timeout. It is longer than any election, so `counters.searches` shows whether a client waited for it.
 TIMEOUT_S = 20.0
@@ -85,9 +89,34 @@ def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
                 links.restore(link)
             for link, count in zip(links.links, counts, strict=True):
                 wait_for(lambda link=link, count=count: link.connections > count, "a new connection")
-            time.sleep(0.15)  # Without writes, which would restore the lease before an early election begins.
         after = cluster.wait_applied(client.request_update(None, b"after"))
         assert {info.term for info in after.values()} == {info.term for info in before.values()}
+
+
+def test_reset_is_no_evidence_of_crash(tmp_path: Path) -> None:
+    """The test above would miss that: a heartbeat usually restores the lease before an early election begins."""
+    with (
+        mock.patch.object(Engine, "link_lost", autospec=True, side_effect=Engine.link_lost) as link_lost,
+        mock.patch.object(Raft, "on_peer_down") as on_peer_down,
+        zmq.Context() as context,
+        context.socket(zmq.ROUTER) as other,
+        Links() as links,
+    ):
+        link = links.open(other.bind_to_random_port("tcp://127.0.0.1"))
+        config = write_config(tmp_path, [["a", free_url()], ["b", f"tcp://127.0.0.1:{link.port}"]])
+        with build_peer(load_settings(config, id="a")) as peer:
+
+            def is_connected() -> bool:
+                return bool(peer.status().result(WAIT_TIMEOUT_S)["links"].get("b", {}).get("state") == "connected")
+
+            wait_for(is_connected, "a connection")
+            count = link_lost.call_count
+            links.cut(link)
+            wait_for(lambda: link_lost.call_count > count, "the reset")
+            links.restore(link)
+            # The status comes from the thread that handles the reset.
+            wait_for(is_connected, "a new connection")
+            on_peer_down.assert_not_called()
 
 
 def test_killed_leader_is_replaced_without_election_timeout(tmp_path: Path) -> None:
