@@ -9,7 +9,7 @@ from pathlib import Path
 
 from support.command import free_ports
 from support.local_cluster import cluster_settings, wait_for
-from support.process import PYTHON, run_process
+from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.client import ZmqRaftClient
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import Settings
@@ -40,7 +40,7 @@ def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[s
     program = directory / name
     program.write_text(source, encoding="utf-8")
     result = run_process(*PYTHON, program, *arguments, cwd=directory)
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, NEW_CLUSTER_WARNING.sub("", result.stderr)) == (0, "")
     return result.stdout.splitlines()
 
 

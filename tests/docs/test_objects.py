@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.command import free_ports
-from support.process import run_process
+from support.process import NEW_CLUSTER_WARNING, run_process
 from zmqraft import ObjectLimits
 
 ROOT = Path(__file__).parent.parent.parent
@@ -39,7 +39,7 @@ def check(source: str, output: str, directory: Path, port: int) -> None:
         output = f"{'.' * count}  [100%]\n"
     assert output
     result = run_process(*command, cwd=directory)
-    assert (re.sub("  +", "  ", result.stdout), result.stderr) == (output, "")
+    assert (re.sub("  +", "  ", result.stdout), NEW_CLUSTER_WARNING.sub("", result.stderr)) == (output, "")
 
 
 def test_first_block_matches_counter_example() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,6 +22,9 @@ ZMQRAFT = (*PYTHON, "-m", "zmqraft")
 PYTHONPATH = os.pathsep.join([str(Path(zmqraft.__file__).resolve().parents[1]), str(Path(__file__).parents[1])])
 #: The environment of peers that reach each other through proxies.
 PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied"), PYTHONPATH])}
+
+#: The line that a peer with objects logs on its first start.
+NEW_CLUSTER_WARNING = re.compile(r"^\w+: created a new, empty cluster.*\n", re.MULTILINE)
 
 #: Changes to the environment of a child process. None removes a variable.
 Env = Mapping[str, str | None] | None

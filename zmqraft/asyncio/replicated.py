@@ -197,13 +197,6 @@ class Peer(PeerBase, _AsyncCaller):
         """
         async with self:
             self._channel.check()  # The event may have occurred during the start.
-            if (member := self._node.member) is not None and member.has_created_cluster:
-                # A warning, because servers hide lower levels, and a service that has lost its data looks healthy.
-                logger.warning(
-                    "%s: created a new, empty cluster, because no peer has data. If you expected data, check the data "
-                    "directories, or restore a backup",
-                    self.id,
-                )
             self.on("failure", self._shut_down_server)
             yield
 

@@ -56,6 +56,7 @@ OTHER_CLUSTER_REMEDY: Final = (
     "restore. Then stop ALL peers of the cluster that you give up, move their data directories away, and restart them "
     "with the full list of peers"
 )
+_RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
 #: The message and remedy for each kind of connection failure.
 CONNECTION_FAILURES: Final = {
     "not running": (
@@ -155,6 +156,11 @@ class Cluster:
     def reachable(self) -> list[Peer]:
         """The responding peers of this cluster. zmq-raft peers match any cluster."""
         return [peer for peer in self.peers if peer.response.config and peer.response.cluster_id in (None, self.id)]
+
+    @cached_property
+    def foreign_ids(self) -> set[str]:
+        """The IDs of the responding peers that belong to another cluster."""
+        return {peer.id for peer in self.peers if peer.response.config and peer not in self.reachable}
 
     @cached_property
     def up(self) -> list[Peer]:
@@ -293,7 +299,7 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             "quorum at risk",
             tuple(missing),
             f"The cluster cannot tolerate another failure: {up} of {count} members are available.",
-            "First resolve the peers that belong to another cluster."
+            _RESOLVE_SPLIT
             if is_split
             else f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory.",
         )
@@ -348,6 +354,8 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
             remedy = "It can vote once it has caught up with a leader. Do not replace another peer until then."
         elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
             remedy = f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
+        elif down & cluster.foreign_ids:
+            remedy = _RESOLVE_SPLIT
         elif not down:
             remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
         elif admission["state"] == "bootstrapping":
@@ -523,7 +531,7 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
                 else f"Add it to the members' configuration files and restart them, or run: {command}",
                 transient=True,
             )
-    different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()}
+    different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()} - cluster.foreign_ids
     # During a restore, the file is right: a shorter list would let both the old and the new cluster accept writes.
     if cluster.reachable and cluster.configured and different and cluster.restore_wait is None:
         remedy = (

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -70,19 +69,6 @@ def test_cancelled_calls_do_not_affect_others(single: Cluster) -> None:
                 assert [shop.settings[str(key)] for key in range(1, 20, 2)] == [delay] * 10
 
     asyncio.run(scenario())
-
-
-@pytest.mark.parametrize("others", ["", "bc"])
-def test_lifespan_logs_new_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture, others: str) -> None:
-    async def logs_creation() -> bool:
-        caplog.clear()
-        async with cluster.peer("a", Shop(), Peer).lifespan(None):
-            return "created a new, empty cluster" in caplog.text
-
-    with Cluster(tmp_path, f"a{others}") as cluster:
-        if others:
-            cluster.start(ids=others, wait=False)
-        assert [asyncio.run(logs_creation()) for _ in range(2)] == [True, False]
 
 
 def test_leader_callback_runs_in_event_loop(single: Cluster) -> None:

@@ -48,6 +48,15 @@ def set_members(cluster: Cluster, urls: dict[str, str]) -> None:
         client.request_config_update(None, [*urls.items()])
 
 
+@pytest.mark.parametrize("ids", ["a", "abc"])
+def test_logs_new_cluster_once(tmp_path: Path, caplog: pytest.LogCaptureFixture, ids: str) -> None:
+    with Cluster(tmp_path, ids) as cluster:
+        cluster.start()
+        wait_for(lambda: all(f"{each}: created a new, empty cluster" in caplog.text for each in ids), "the warnings")
+        cluster.start()
+    assert caplog.text.count("created a new, empty cluster") == len(ids)
+
+
 # --- calls ------------------------------------------------------------------------------------------------------------
 
 

@@ -32,7 +32,7 @@ from zmqraft.replicated.node.messages import (
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
-from zmqraft.replicated.node.restore import RESTORED, explain_wait
+from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wait
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
@@ -96,8 +96,6 @@ class Member(ExclusiveStateMachine):
         self.orphans: list[str] = []
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
-        #: Whether this process has started without data, and has bootstrapped the cluster.
-        self.has_created_cluster = False
         self.peer: ExclusiveHandle | None = None
         self._id = peer_id
         self._catalog = catalog
@@ -110,6 +108,7 @@ class Member(ExclusiveStateMachine):
         self._held: deque[tuple[float, Request, Status]] = deque()
         self._held_size = 0
         self._transfer_at = -math.inf
+        self._logged_split: str | None = None
 
     @property
     def has_failed(self) -> bool:
@@ -227,8 +226,7 @@ class Member(ExclusiveStateMachine):
             peer.wall_seconds,
             settings.max_log_entry_data_size,
         )
-        self._was_empty = peer.engine.log.last_index == 0
-        self.has_created_cluster = self._was_empty and [each.id for each in settings.peers] == [self._id]
+        self._may_create_cluster = peer.engine.log.last_index == 0
         self.peer = self._peer = peer
         self.on_leader_change()
 
@@ -251,13 +249,25 @@ class Member(ExclusiveStateMachine):
     def on_leader_change(self) -> None:
         engine, raft = self._peer.engine, self._peer.engine.raft
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
-        self.has_created_cluster |= self._was_empty and bool(engine.admission.record.founders)
+        self._log_new_cluster()
         submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
         self.route = Route(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
         self._on_change()
         self._update()
         if self._leader is not None:
             self._leader.on_members()
+
+    def _log_new_cluster(self) -> None:
+        """Log once if this process has started without data, and has bootstrapped the cluster."""
+        is_alone = [each.id for each in self._peer.settings.peers] == [self._id]
+        if self._may_create_cluster and (is_alone or self._peer.engine.admission.record.founders):
+            self._may_create_cluster = False
+            # A warning, because servers hide lower levels, and a service that has lost its data looks healthy.
+            logger.warning(
+                "%s: created a new, empty cluster, because no peer has data. If you expected data, check the data "
+                "directories, or restore a backup",
+                self._id,
+            )
 
     def _on_replica_change(self) -> None:
         if self.peer is not None and self.peer.in_peer_thread():
@@ -347,6 +357,9 @@ class Member(ExclusiveStateMachine):
         engine, deadline = self._peer.engine, math.inf
         if self.restore_wait is not None:
             self._update()
+        if not engine.raft.is_admitted and (split := explain_split(engine, now)) not in (None, self._logged_split):
+            self._logged_split = split
+            logger.warning("%s: %s", self._id, split)
         if self._leader is not None:
             deadline = self._leader.tick(now)
         elif engine.raft.is_leader and self.replica.failure is not None and now >= self._transfer_at:

@@ -29,3 +29,17 @@ def explain_wait(engine: Engine, now: float) -> str | None:
             f"{', '.join(sorted(listed - missing))} instead"
         )
     return f"{reason}; waiting for {', '.join(sorted(missing))} to start with an empty data directory and catch up"
+
+
+def explain_split(engine: Engine, now: float) -> str | None:
+    """Return the cause and the remedy if a peer that is not admitted waits for a peer of another cluster."""
+    others = engine.peers_of_other_clusters(now)
+    if not others or not (awaited := others.intersection(engine.admission.status(now)["waitingFor"])):
+        return None
+    ids = ", ".join(sorted(awaited))
+    return (
+        f"started without data and cannot be admitted, because it has joined a different cluster than {ids}. This "
+        "happens if an old peer is still running after a restore. Check the addresses, and back up both clusters. To "
+        f"keep the data of {ids}, stop ALL peers of the other cluster, including this one, move their data directories "
+        "away, and start them again. Otherwise, run zmqraft doctor"
+    )
