@@ -20,8 +20,9 @@ from rich.progress import Progress
 
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import SnapshotChunk, ZmqRaftSubscriber
-from zmqraft.errors import CorruptionError, ReplicaFailedError
+from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryType
+from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes
 
@@ -55,8 +56,9 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
     ):
         task = progress.add_task("Connecting", total=None)
         base_index, index, last_index = 0, 0, log.read_index(timeout=cluster.timeout)
+        members = {peer_id: split_key(url)[0] for peer_id, url in log.request_config(timeout=cluster.timeout).peers}
         # The end of the usable data. The leader may compact its log, or change, at any point of the download.
-        end = file.write(_MAGIC)
+        start = end = file.write(_MAGIC + msgpack.packb(members))
         while index < last_index:
             item = log.get_batch(cluster.timeout)
             if not isinstance(item, SnapshotChunk) or item.offset == 0:
@@ -67,7 +69,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                 file.write(msgpack.packb(item.data))
                 progress.update(task, description="Snapshot", completed=item.offset + len(item.data), total=item.size)
                 if item.is_last:
-                    _discard_before(file, end)
+                    _discard_between(file, start, end)
                     base_index, index, end = item.index, item.index, file.tell()
                 continue
             for offset in range(len(item)):
@@ -77,7 +79,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                     file.write(msgpack.packb((item.term(offset), payload)))
             index, end = item.last_index, file.tell()
             progress.update(task, description="Entries", completed=index - base_index, total=last_index - base_index)
-    if end == len(_MAGIC):
+    if end == start:
         raise click.ClickException(_NO_OBJECTS)
     file.write(_digest(file, end))
     file.flush()
@@ -88,9 +90,9 @@ def _discard_after(file: IO[bytes], offset: int) -> None:
         file.truncate(file.seek(offset))
 
 
-def _discard_before(file: IO[bytes], offset: int) -> None:
-    """Move the bytes from ``offset`` on to the start of the values."""
-    if (target := len(_MAGIC)) < offset:
+def _discard_between(file: IO[bytes], target: int, offset: int) -> None:
+    """Move the bytes from ``offset`` on back to ``target``."""
+    if target < offset:
         for data in _read(file, offset, file.tell()):
             file.seek(target)
             target += file.write(data)
@@ -119,6 +121,22 @@ def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterat
         yield replay(file, backup or "the history of the cluster")
 
 
+def read_members(file: IO[bytes], name: str) -> dict[str, str]:
+    """Verify a backup, and return the addresses of the members at its time, by id.
+
+    Raises:
+        CorruptionError: The file is damaged, or is not a backup.
+    """
+    return _next_members(_read_values(file, name), name)
+
+
+def _next_members(values: Iterator[Any], name: str) -> dict[str, str]:
+    try:
+        return {peer_id: parse_url(url) for peer_id, url in next(values, None).items()}  # type: ignore[union-attr]
+    except (AttributeError, ConfigurationError, ValueError, TypeError, msgpack.UnpackException) as error:
+        raise CorruptionError(f"{name} is invalid: it does not start with the members of its cluster") from error
+
+
 def replay(file: IO[bytes], name: str) -> Iterator[Step]:
     """Verify a backup. Then yield a step without transactions for its snapshot, and one for each entry.
 
@@ -126,6 +144,7 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
         CorruptionError: The file is damaged, or is not a backup.
     """
     values, loader = _read_values(file, name), SnapshotLoader()
+    _next_members(values, name)
     try:
         value = next(values, None)
         store = Store({})

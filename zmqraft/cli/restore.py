@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import itertools
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 
 import click
 
-from zmqraft.cli.archive import before_option, replay, state_before
+from zmqraft.cli.archive import before_option, read_members, replay, state_before
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
+from zmqraft.cli.status import listening
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.url import split_key
 from zmqraft.replicated.node.manifests import MEMBERS
 from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.node.sessions import SESSIONS
@@ -24,13 +27,21 @@ _ORIGIN_SIZE = 8
 
 @click.command()
 @before_option
+@click.option(
+    "--copy",
+    "is_copy",
+    is_flag=True,
+    help="Restore although old peers are running, as for a staging copy. The two clusters will not share any writes.",
+)
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @partial(peer_options, check_id=check_restored_id)
-def restore(settings: Settings, file: str, before: int | None) -> None:
+def restore(settings: Settings, file: str, before: int | None, is_copy: bool) -> None:
     """Create a new cluster from a backup.
 
     Writes the data directory of the peer with the lowest ID, which must have no data. First stop all peers, and move
     all of their data directories away. The new cluster serves requests once a majority of the listed peers have joined.
+
+    Refuses while a member in the backup, or a peer in the configuration, accepts connections.
 
     To undo a command, find its revision with 'zmqraft history', and pass it to --before. All later writes are undone
     with it.
@@ -40,6 +51,8 @@ def restore(settings: Settings, file: str, before: int | None) -> None:
     def load() -> tuple[int, Iterable[bytes]]:
         nonlocal store
         with open(file, "rb") as stream:
+            if not is_copy:
+                _check_stopped(read_members(stream, file), settings)
             store = state_before(replay(stream, file), before)
         spaces = {name: space for name, space in store.spaces.items() if name not in (SESSIONS, MEMBERS)}
         # The new origin invalidates all positions in the old log. The old term makes the revisions jump.
@@ -51,3 +64,19 @@ def restore(settings: Settings, file: str, before: int | None) -> None:
         f"restored revision {store.revision} to {settings.data.directory}. Start {settings.id}, and the other peers "
         "with empty data directories"
     )
+
+
+def _check_stopped(members: Mapping[str, str], settings: Settings) -> None:
+    """Raise ConfigurationError if the old cluster may still be running.
+
+    An open port is evidence enough. A request would miss a peer that is stalled or has other keys, and would send the
+    secret to an address that may have a new owner. A cluster id would miss an earlier restore of the same backup.
+    """
+    peers = [*members.items(), *((peer.id, peer.url) for peer in settings.known_peers)]
+    ids = {split_key(url)[0]: peer_id for peer_id, url in peers}
+    if running := listening([*ids]):
+        raise ConfigurationError(
+            f"a process is listening at {', '.join(f'{url} ({ids[url]})' for url in running)}, so the old cluster may "
+            "still accept writes that the restored one would lack. Stop ALL peers, move ALL of their data directories "
+            "away, and retry. If you want a separate copy, as for staging, or if that process is no peer, pass --copy"
+        )

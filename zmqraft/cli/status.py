@@ -82,8 +82,8 @@ def _cluster_problems(responses: Iterable[PeerResponse]) -> Iterator[str]:
         yield f"the peers belong to different clusters: {sides}. {OTHER_CLUSTER_REMEDY}"
 
 
-def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerResponse]:
-    """Query peers, without waiting for those that are down."""
+def listening(urls: Sequence[str]) -> list[str]:
+    """Return the URLs that accept a TCP connection. Nothing is sent to them."""
 
     def is_listening(url: str) -> bool:
         try:
@@ -94,8 +94,12 @@ def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerRespon
         return True
 
     with ThreadPoolExecutor(len(urls) or 1) as executor:
-        listening = [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]
-    responses = query_peers(listening, timeout=cluster.timeout, with_status=True, **cluster.credentials)
+        return [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]
+
+
+def _query(urls: Sequence[str], cluster: ClusterAddress) -> dict[str, PeerResponse]:
+    """Query peers, without waiting for those that are down."""
+    responses = query_peers(listening(urls), timeout=cluster.timeout, with_status=True, **cluster.credentials)
     return {url: responses.get(url, PeerResponse(error=NO_RESPONSE)) for url in urls}
 
 

@@ -8,6 +8,7 @@ import json
 import os
 import pty
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,7 +21,15 @@ from unittest import mock
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command, write_config
+from support.command import (
+    WAIT_TIMEOUT_S,
+    assert_fails_in_one_line,
+    free_ports,
+    free_url,
+    printed,
+    run_command,
+    write_config,
+)
 from support.embedded import Cluster
 from support.local_cluster import SECRET as LOG_SECRET
 from support.local_cluster import running_cluster, wait_for
@@ -29,8 +38,10 @@ from support.process import ZMQRAFT
 from support.process_cluster import SECRET
 from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
 from zmqraft.cli import archive
+from zmqraft.cli.status import listening
 from zmqraft.client import SnapshotChunk
 from zmqraft.errors import RequestTimeoutError
+from zmqraft.protocol.url import split_key
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store, apply_writes
@@ -46,6 +57,13 @@ def succeeds(*arguments: str | Path) -> bytes:
 
 def records(*arguments: str | Path) -> list[Any]:
     return [json.loads(line) for line in succeeds(*arguments, "--json").splitlines()]
+
+
+def stop(cluster: Cluster, ids: str) -> None:
+    """Close peers, and wait until their ports are closed, which ZeroMQ may do in the background."""
+    for peer_id in ids:
+        cluster.peers[peer_id].close()
+    wait_for(lambda: not listening([cluster.urls[peer_id] for peer_id in ids]), "the ports to close")
 
 
 def test_restored_lock_runs_out_and_tokens_never_repeat(tmp_path: Path) -> None:
@@ -64,7 +82,7 @@ def test_restored_lock_runs_out_and_tokens_never_repeat(tmp_path: Path) -> None:
                 with pytest.raises(HistoryLostError, match="another history"):
                     next(store.watch(peer, revision=lost, timeout=WAIT_TIMEOUT_S))
             lost = peer.apply(store.put, "key", "lost")
-            peer.close()
+            stop(cluster, "a")
             shutil.rmtree(tmp_path / "data")
             succeeds("restore", "-c", config, file, "a")
         assert tokens[0] + 10**9 < tokens[1] < tokens[2] < 2**53
@@ -97,7 +115,8 @@ def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Pat
     for peer_id in "ab":
         embedded.peers[peer_id].close()
         shutil.rmtree(embedded.directory / peer_id)
-    succeeds("restore", file, "a")
+    # As if c were unreachable from here.
+    succeeds("restore", "--copy", file, "a")
     # An empty peer joins the cluster of the first leader that responds.
     wait_for(lambda: not embedded.raft("c").engine.raft.is_leader, "c to step down")
     embedded.start(KeyValue, "ab")
@@ -127,7 +146,7 @@ def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, cap
     succeeds("backup", "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
     embedded.peers["a"].close()
     shutil.rmtree(embedded.directory / "a")
-    succeeds("restore", file, "a")
+    succeeds("restore", "--copy", file, "a")
     peer.apply(store.put, "key", "old cluster")
 
     def refusal() -> str:
@@ -163,6 +182,56 @@ def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, cap
     assert embedded.start(KeyValue, "b")[1].get("key") == "kept"
     restored.apply(copy.put, "key", "new")
     wait_for(lambda: restored.ready, "a")
+
+
+def test_refuses_restore_while_old_peer_runs(tmp_path: Path) -> None:
+    """The new cluster has another id, address and key, so nothing else would keep both from accepting writes."""
+    with Cluster(tmp_path / "old", "ab", has_keys=True) as old:
+        old.start(KeyValue)
+        options = ("-u", old.urls["a"], "-k", old.options()["secret"], "--keys", old.options("reader")["keys"])
+        succeeds("backup", *options, "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
+        restore = ("restore", "-c", write_config(tmp_path, [["x", free_url()]]), file, "x")
+        stop(old, "a")
+        assert_fails_in_one_line(run_command(*restore), f"at {split_key(old.urls['b'])[0]} (b), so", "--copy")
+        assert [*(tmp_path / "data" / "x").iterdir()] == []
+        succeeds(*restore, "--copy")
+        shutil.rmtree(tmp_path / "data")
+        stop(old, "b")
+        succeeds(*restore)
+
+
+@pytest.mark.parametrize("setting", ["peers", "spares"])
+def test_refuses_restore_while_listed_peer_runs(backup: Backup, tmp_path: Path, setting: str) -> None:
+    """It may have joined since the backup, or belong to an earlier restore of it."""
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as server:
+        settings: dict[str, Any] = {"peers": [["a", free_url()]]}
+        settings.setdefault(setting, []).append(["z", url := f"tcp://127.0.0.1:{server.getsockname()[1]}"])
+        result = run_command("restore", "-c", write_config(tmp_path, **settings), backup.file, "a")
+    assert_fails_in_one_line(result, f"{url} (z)")
+
+
+def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    # With five members, the old cluster keeps its quorum without a and b.
+    with Cluster(tmp_path / "data", "abcde") as cluster:
+        config = write_config(tmp_path, [*cluster.urls.items()], secret=cluster.options()["secret"])
+        options = ("-c", config, "--timeout", str(WAIT_TIMEOUT_S))
+        cluster.start(KeyValue)
+        succeeds("backup", *options, file := tmp_path / "backup")
+        stop(cluster, "ab")
+        for peer_id in "ab":
+            shutil.rmtree(cluster.directory / peer_id)
+        succeeds("restore", "--copy", "-c", config, file, "a")
+        cluster.start(KeyValue, "b", wait=False)
+        wait_for(lambda: cluster.raft("b").engine.cluster_id, "b to join the old cluster")
+        cluster.start(KeyValue, "a", wait=False)
+        wait_for(lambda: "it has joined a different cluster than a." in caplog.text, "the explanation")
+
+        def remedy() -> str | None:
+            findings = map(json.loads, run_command("doctor", "--json", *options).stdout.splitlines())
+            return next((each["remedy"] for each in findings if each["problem"] == "not admitted"), None)
+
+        # Removing a would admit b to the old cluster.
+        wait_for(lambda: remedy() == "First resolve the peers that belong to another cluster.", "the remedy")
 
 
 def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:
@@ -327,7 +396,7 @@ def test_shows_progress_on_terminal(shop: tuple[Peer, Shop, str], tmp_path: Path
 
 def test_never_overwrites(backup: Backup, tmp_path: Path) -> None:
     assert_fails_in_one_line(run_command("backup", backup.file), "exists")
-    restore = ("restore", "-c", write_config(tmp_path, [["a", free_url()]]), backup.file, "a")
+    restore = ("restore", "--copy", "-c", write_config(tmp_path, [["a", free_url()]]), backup.file, "a")
     with lock_directory(tmp_path / "data" / "a"):
         assert_fails_in_one_line(run_command(*restore), "in use")
     succeeds(*restore)
@@ -342,7 +411,7 @@ def test_failed_restore_writes_nothing(backup: Backup, tmp_path: Path) -> None:
         (file := tmp_path / "damaged").write_bytes(damaged)
         assert_fails_in_one_line(run_command(*restore, file, "a"), str(file), "damaged")
     for revision, problem in ((backup.revisions[0], "too old"), (backup.revisions[-1] + 1, "too new")):
-        assert_fails_in_one_line(run_command(*restore, "--before", str(revision), backup.file, "a"), problem)
+        assert_fails_in_one_line(run_command(*restore, "--copy", "--before", str(revision), backup.file, "a"), problem)
     assert [*(tmp_path / "data" / "a").iterdir()] == []
 
 
@@ -355,7 +424,7 @@ def test_restores_only_one_peer(backup: Backup, tmp_path: Path) -> None:
 def test_killed_restore_cannot_start_and_can_be_repeated(backup: Backup, tmp_path: Path) -> None:
     """SIGKILL leaves the files as they are, so a copy of them at any moment stands for a kill at that moment."""
     config, data = write_config(tmp_path, [["a", free_url()]]), tmp_path / "data" / "a"
-    restore = ("restore", "-c", config, backup.file, "a")
+    restore = ("restore", "--copy", "-c", config, backup.file, "a")
     crashes: dict[frozenset[tuple[Path, int]], Path] = {}
 
     def crash(frame: FrameType, event: str, function: Any) -> None:
@@ -421,6 +490,7 @@ def test_download_starts_over_after_compaction_or_failover(tmp_path: Path) -> No
     for items in ([first, head, head, tail, third], [head, first, second, third], [first, head, second, third]):
         with mock.patch.object(archive, "ZmqRaftSubscriber") as subscriber:
             log = subscriber.return_value.__enter__.return_value
+            log.request_config.return_value.peers = [("a", "tcp://a:1")]
             log.read_index.return_value, log.get_batch.side_effect = 3, items
             with archive.open_history(mock.Mock(credentials={}), None) as steps:
                 assert archive.state_before(steps, None) == stores[3]

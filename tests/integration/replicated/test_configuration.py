@@ -56,7 +56,7 @@ def test_from_config_starts_from_restored_data(tmp_path: Path, append_id: str) -
     with Peer.from_config(old, KeyValue(), id="a"), Client.from_config(old, timeout=WAIT_TIMEOUT_S) as client:
         client.apply(KeyValue.put, "color", "red")
         assert run_command("backup", "-c", old, tmp_path / "backup").returncode == 0
-    assert run_command("restore", "-c", new, tmp_path / "backup", "a").returncode == 0
+    assert run_command("restore", "--copy", "-c", new, tmp_path / "backup", "a").returncode == 0
     with Peer.from_config(new, kv := KeyValue(), id="a"), Observer.from_config(new, copy := KeyValue()):
         assert kv.items() == copy.items() == {"color": "red"}
 
