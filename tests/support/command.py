@@ -34,7 +34,7 @@ _used_ports: set[int] = set()
 def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     """Run ``zmqraft`` in this process, which is much faster than starting a child process."""
     root = logging.getLogger()
-    logging_before = root.handlers[:], root.level
+    log_handlers, log_level = root.handlers[:], root.level
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     with contextlib.ExitStack() as stack:
         # The command needs streams with file descriptors.
@@ -46,7 +46,9 @@ def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.Comple
             try:
                 status = main([str(argument) for argument in arguments])
             finally:
-                root.handlers[:], root.level = logging_before
+                root.handlers[:] = log_handlers
+                # Unlike an assignment, this clears the levels that loggers in other threads have cached meanwhile.
+                root.setLevel(log_level)
                 for number, handler in handlers.items():
                     signal.signal(number, handler)
         output = []

@@ -192,7 +192,8 @@ def test_refuses_restore_while_old_peer_runs(tmp_path: Path) -> None:
         succeeds("backup", *options, "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
         restore = ("restore", "-c", write_config(tmp_path, [["x", free_url()]]), file, "x")
         stop(old, "a")
-        assert_fails_in_one_line(run_command(*restore), f"at {split_key(old.urls['b'])[0]} (b), so", "--copy")
+        result = run_command(*restore)  # Its output may include the log of b.
+        assert (result.returncode, f"at {split_key(old.urls['b'])[0]} (b), so" in result.stderr.decode()) == (2, True)
         assert [*(tmp_path / "data" / "x").iterdir()] == []
         succeeds(*restore, "--copy")
         shutil.rmtree(tmp_path / "data")
@@ -207,7 +208,7 @@ def test_refuses_restore_while_listed_peer_runs(backup: Backup, tmp_path: Path, 
         settings: dict[str, Any] = {"peers": [["a", free_url()]]}
         settings.setdefault(setting, []).append(["z", url := f"tcp://127.0.0.1:{server.getsockname()[1]}"])
         result = run_command("restore", "-c", write_config(tmp_path, **settings), backup.file, "a")
-    assert_fails_in_one_line(result, f"{url} (z)")
+    assert_fails_in_one_line(result, f"{url} (z)", "--copy")
 
 
 def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
