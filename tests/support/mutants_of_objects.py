@@ -206,7 +206,7 @@ OBJECTS = (
         changed(Watches, "_skip_snapshot", " and changed_at <= group.revision", ""),
         "unit/replicated/test_watches.py::test_compaction_fails_only_watchers_that_lack_changes",
     ),
-    Mutant(
+    RareMutant(
         "objects: a watch misses that a response was lost",
         "",
         changed(_Request, "set_result", "case (operation.revision,", "case (_,"),
