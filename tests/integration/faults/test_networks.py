@@ -161,7 +161,8 @@ def test_clients_replace_dead_connections(network: NamespaceNetwork, apps: KeyVa
     network.forget(dead)
     # Without keepalive, the timeouts of requests would close these connections, too, but only after 10 s.
     wait_until_closed(network, dead, 7.0)
-    index = apps.put("a", "after")
+    assert apps.put("a", "after")
+    index = apps.evaluate("a", "status()['commitIndex']")
     apps.wait(["observer"], "'after' in kv", RECONNECT_S)
     apps.wait(["subscriber"], f"indexes[-1] >= {index}", RECONNECT_S)
     apps.settle()
