@@ -28,8 +28,11 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _W = TypeVar("_W")
 
-#: Seconds after which a stream is requested again. The session does not retransmit it if its last response is lost.
-_STREAM_TIMEOUT: Final = 2 * WATCH_WAIT
+#: Seconds after which a request that waits is sent again. The session does not retransmit it if a response is lost.
+_WAIT_TIMEOUT: Final = 2 * WATCH_WAIT
+#: The number of responses that a watch requests one by one, before it asks for streams. The leader cannot tell that a
+#: stream was abandoned, so short-lived watches would multiply its load.
+_STREAM_AFTER: Final = 8
 #: Seconds after which any other request is replaced, so that one whose watch was abandoned does not stay forever.
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
@@ -147,6 +150,7 @@ class _Cursor:
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
         self._reply: _Reply | None = None
+        self._response_count = 0
         self._is_reading = False
         self._process_id = os.getpid()
 
@@ -180,9 +184,11 @@ class _Cursor:
     async def _fetch(self, deadline: float) -> None:
         space, _, start, stop, _ = self._selection
         if self._rest is None:
-            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=True)
+            is_stream = self._response_count >= _STREAM_AFTER
+            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream)
             _, (_, self._revision, changes), self._position = await self._send(watch, deadline)
             self._changes.extend(changes)
+            self._response_count += 1
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
@@ -232,13 +238,13 @@ class _Cursor:
 
     def _start(self, operation: Operation) -> _Reply:
         channel = self.caller._channel
-        stream = operation if isinstance(operation, messages.Watch) and operation.is_stream else None
+        waiting = operation if isinstance(operation, messages.Watch) and operation.wait else None
         # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
-        shared = channel.watch_replies if stream is not None and stream.position is not None else {}
+        shared = channel.watch_replies if waiting is not None and waiting.position is not None else {}
         request = _Request(operation, shared, key := (self._process_id, operation))
         reply: _Reply = shared.setdefault(key, request.reply)
         if reply is request.reply:
-            timeout = _REQUEST_TIMEOUT if stream is None else _STREAM_TIMEOUT
+            timeout = _REQUEST_TIMEOUT if waiting is None else _WAIT_TIMEOUT
             call = Call.of(lambda: request.operation, channel.driver.now() + timeout)
             call.sink = request
             try:

@@ -263,8 +263,9 @@ def test_paged_contents_end_at_one_revision(cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("run", range(40))
-def test_is_gapless_or_fails(seed: int, run: int) -> None:
+def test_is_gapless_or_fails(seed: int, run: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With fragments, elections and compaction, a watch only fails if it is behind the start of the log."""
+    monkeypatch.setattr("zmqraft.replicated.watch._STREAM_AFTER", run % 4)
     random = Random(f"{seed} {run}")
     cluster = Cluster(entry_size_max=random.choice((30, 90, 10_000)))
     keys = [first + second for first in "ab" for second in "123456"]
@@ -430,8 +431,28 @@ def test_slow_watcher_holds_one_page(cluster: Cluster, monkeypatch: pytest.Monke
     assert max(sizes) < 5
 
 
+def test_short_lived_watch_leaves_no_stream(cluster: Cluster) -> None:
+    """Each abandoned stream would get the next 128 changes."""
+    for count in (1, 3):
+        watch = cluster.watch("", cluster.revision)
+        for number in range(count):
+            cluster.write({"a": number})
+            assert next(watch).value == number
+        assert not cluster._pending
+
+
+def start_stream(cluster: Cluster) -> Watch[Any, Any]:
+    """Return a watch that has read enough to ask for a stream."""
+    watch = cluster.watch("", cluster.revision, timeout=0.001)
+    for _ in range(10):
+        cluster.now += WATCH_WAIT
+        cluster.run()
+        assert not drain(watch)
+    return watch
+
+
 def test_streams_changes_up_to_a_limit(cluster: Cluster) -> None:
-    assert not drain(watch := cluster.watch(timeout=0.001))
+    watch = start_stream(cluster)
     request_count = cluster.request_count
     for number in range(200):
         cluster.write({"a": number})
@@ -443,7 +464,7 @@ def test_streams_changes_up_to_a_limit(cluster: Cluster) -> None:
 
 
 def test_stream_notices_lost_response(cluster: Cluster) -> None:
-    assert not drain(watch := cluster.watch(timeout=0.001))
+    watch = start_stream(cluster)
     for number in range(3):
         cluster.lost_count = number == 1
         cluster.write({"a": number})
@@ -461,7 +482,7 @@ def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monke
     decoded, decode = list[bytes](), entries.decode
     monkeypatch.setattr(entries, "decode", lambda data: decoded.append(data) or decode(data))  # type: ignore[func-returns-value]
     cluster.run()
-    assert (len(decoded), len(cluster._pending)) == (1, 100)
+    assert (len(decoded), len(cluster._pending)) == (1, 99)
     assert next(watchers[7]).value == 1
 
 
