@@ -7,6 +7,7 @@ import math
 import weakref
 from collections import Counter
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from zmqraft.replicated.node.messages import (
     Position,
     Response,
     Status,
+    Watch,
     decode_request,
     refusal,
 )
@@ -70,6 +72,12 @@ class Caller(Driver):
 
     def respond(self, message: Sent, status: Status, value: Any = None, index: int = 0) -> None:
         self.reply_frames(message, Response(status, value, Position(b"", 1, index)).encode())
+
+    def finish_slow_call(self) -> None:
+        self.call("slow")
+        batch = self.batch()
+        self.now += 1
+        self.respond(batch, Status.OK, [RETURNED])
 
 
 def operation(message: Sent) -> Any:
@@ -151,6 +159,23 @@ def test_result_waits_for_local_replica(caller: Caller) -> None:
     position = Position(b"", 1, 5)
     caller.session.on_applied()
     assert future.result(0) == RETURNED
+
+
+def test_lagging_replica_does_not_slow_down_a_stream(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+    position, responses, comparisons, covers = Position(b"", 1, 0), list[Response](), list[None](), Position.covers
+    monkeypatch.setattr(Position, "covers", lambda *pair: comparisons.append(None) or covers(*pair))  # type: ignore[func-returns-value]
+    caller.session.applied = lambda: position
+    call = Call.of(lambda: Watch("table", b"", None, 1, None, is_stream=True))
+    call.sink = SimpleNamespace(done=lambda: False, set_result=responses.append)
+    caller.session.submit(call)
+    request = caller.batch()
+    for index in range(1, 101):
+        caller.respond(request, Status.PARTIAL, index, index)
+    assert not responses
+    assert len(comparisons) <= 100
+    position = Position(b"", 1, 101)
+    caller.respond(request, Status.OK, 101, 101)
+    assert [response.value for response in responses] == [*range(1, 102)]
 
 
 def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
@@ -237,6 +262,30 @@ def test_failover_does_not_delay_the_next_probe(caller: Caller) -> None:
     caller.auto_reply_probes = False
     caller.advance(0.06)
     assert [message.type for message in caller.read()] == [b"^"]
+
+
+def test_forgets_an_old_latency(caller: Caller) -> None:
+    caller.finish_slow_call()
+    caller.advance(3)
+    caller.call("b")
+    caller.batch()
+    caller.auto_reply_probes = False
+    caller.advance(0.11)
+    assert caller.polled
+
+
+def test_renewal_detects_a_frozen_leader_despite_a_slow_call(caller: Caller) -> None:
+    """A holder gives up 55% of the ttl after it has sent the renewal."""
+
+    def renew() -> Routine[None]:
+        yield Call(Kind.COMMAND, "renew", b"", None, caller.now + 2)
+
+    caller.finish_slow_call()
+    caller.session.spawn(renew(), is_urgent=True)
+    caller.batch()
+    caller.auto_reply_probes = False
+    caller.advance(0.8)
+    assert caller.polled
 
 
 def test_cancelled_calls_do_not_accumulate_without_a_leader(caller: Caller) -> None:

@@ -50,6 +50,11 @@ _SWEEP_INTERVAL, _SWEEP_INTERVAL_PER_CALL = 0.005, 10e-6
 #: Cancelled calls are also swept whenever the queues have doubled, from this length on.
 _SWEEP_COUNT_MIN: Final = 4096
 _RPC_TIMEOUT: Final = 0.5
+#: Seconds without a batch in flight after which the latency of the last one no longer extends the timeouts.
+_LATENCY_TTL: Final = 2.0
+#: The maximum latency to allow for, as a fraction of the timeout of an urgent call. A renewal that waits for a frozen
+#: leader then looks for the next one after three times this fraction, well before its holder gives up.
+_URGENT_LATENCY_RATIO: Final = 1 / 8
 _WATCH_PROBE_DELAY: Final = 0.4
 _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
@@ -221,6 +226,8 @@ class CallSession(ClientSession):
         self._idle_lanes: list[_Lane] = []
         self._opening: _Rpc | None = None
         self._has_work = False
+        # The latency that the timeouts allow for, and when it was measured.
+        self._latency_s, self._measured_at = 0.0, -math.inf
         self._sweep_at, self._sweep_count = math.inf, _SWEEP_COUNT_MIN
         #: The error of the calls after `close`.
         self.close_error: Exception = ClosedError("the client is closed")
@@ -366,11 +373,23 @@ class CallSession(ClientSession):
         self._postponed.append((now + _RETRY_DELAY, call))
 
     def _start(self, operation: Callable[[], Operation], calls: list[Call], now: float) -> _Rpc:
+        self._limit_latency(calls, now)
         rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else Kind.OPERATION], now)
         rpc.queue.batch_count += 1
         self._rpcs[rpc] = None
         self._send(rpc, now)
         return rpc
+
+    def _limit_latency(self, calls: list[Call], now: float) -> None:
+        """Keep an earlier slow call from delaying the failover of these."""
+        limit_s, queues = math.inf, self._queues
+        if now > self._measured_at + _LATENCY_TTL and not (queues[COMMAND].batch_count or queues[QUERY].batch_count):
+            limit_s = 0.0
+        elif calls and calls[0].is_urgent:
+            limit_s = max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO
+        if limit_s < self._latency_s:
+            self._latency_s = limit_s
+            self.on_latency(limit_s)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
         route = self._route
@@ -445,7 +464,8 @@ class CallSession(ClientSession):
             rpc.lane.used_at = now
         rpc.queue.round_trip = now - rpc.sent_at
         if not rpc.is_local:
-            self.on_latency(now - rpc.link_sent_at)
+            self._latency_s, self._measured_at = now - rpc.link_sent_at, now
+            self.on_latency(self._latency_s)
         self._retire(rpc)
         calls = rpc.calls
         # The results of calls that were not run sort last.
@@ -474,8 +494,10 @@ class CallSession(ClientSession):
         else:
             # Register before checking, because the replica's thread only reports to a session that is waiting.
             self._unapplied.append((position, calls, results))
-            self.on_applied()
-            if self._unapplied:
+            # Streams can queue thousands of responses behind a lagging replica, so do not scan them for each one.
+            if self.applied().covers(position):
+                self.on_applied()
+            else:
                 _resolve(outcome for outcome in outcomes if not outcome[0].awaits_replica)
 
     def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
