@@ -356,6 +356,25 @@ def test_failure_fails_pending_calls(subject: Subject) -> None:
         assert "the peer has failed: division by zero" in str(call.exception(WAIT_TIMEOUT_S))
 
 
+@pytest.mark.parametrize("subject", ["ZmqRaft"], indirect=True)
+@pytest.mark.parametrize("call", [Subject.write, Subject.read])
+def test_failure_while_call_begins(
+    subject: Subject, monkeypatch: pytest.MonkeyPatch, call: Callable[[Subject], object]
+) -> None:
+    (peer := subject.create()).start()
+    open_client = peer._host.local_updates._open_client
+
+    def open_and_fail() -> object:
+        client = open_client()
+        peer.call_soon(lambda: 1 / 0)
+        assert peer.wait_closed(WAIT_TIMEOUT_S)
+        return client
+
+    monkeypatch.setattr(peer._host.local_updates, "_open_client", open_and_fail)
+    with pytest.raises(ClosedError, match="the peer has failed: division by zero"):
+        subject.run(lambda: call(subject))
+
+
 def test_deadline(subject: Subject) -> None:
     """Timeouts fire while the state machine or the executor hangs."""
     subject.run(subject.create().start)

@@ -122,8 +122,10 @@ class LocalUpdates:
             self._updates.setdefault(update.request_id, []).append(update)
         try:
             commit_future = client.submit_update(data, request_id=update.request_id, timeout=timeout)
-        except BaseException:
+        except BaseException as error:
             self._discard(update)
+            if isinstance(error, ClosedError):
+                self._check_open()  # The client does not know why the peer has just closed it.
             raise
         update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
         commit_future.add_done_callback(lambda future: self._on_committed(update, deadline, future))
@@ -142,7 +144,11 @@ class LocalUpdates:
     def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
         future, deadline = Future[int](), _deadline(timeout)
-        read_future = self._open_client().submit_read_index(timeout=timeout)
+        try:
+            read_future = self._open_client().submit_read_index(timeout=timeout)
+        except ClosedError:
+            self._check_open()  # The client does not know why the peer has just closed it.
+            raise
         future.add_done_callback(lambda done: read_future.cancel() if done.cancelled() else None)
         read_future.add_done_callback(lambda done: self._on_read_index(future, deadline, done))
         return future
