@@ -3,16 +3,32 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
-from zmqraft import Client, KeyValue, Observer, Peer, Replicated, RequestError, Table, command, query
+from zmqraft import (
+    Client,
+    KeyValue,
+    ObjectLimits,
+    Observer,
+    Peer,
+    Replicated,
+    RequestError,
+    RequestTimeoutError,
+    Table,
+    command,
+    query,
+)
 from zmqraft.cli.keys import create_key
+from zmqraft.core.raft import Raft
 from zmqraft.protocol.url import with_key
 from zmqraft.server import ZmqRaft
 
@@ -59,6 +75,21 @@ class Shop(Replicated):
         return self.total * factor
 
 
+def timeout_error(caller: Peer | Client, call: Callable[[Any], object], message: str) -> RequestTimeoutError:
+    """Return the error of a call that must time out, and whose message says how far it got.
+
+    After a stall, a short timeout expires before the call gets that far, so it doubles until ``message`` matches.
+    """
+    timeout = 0.2
+    while True:
+        with pytest.raises(RequestTimeoutError) as raised:
+            call(caller.options(timeout=timeout))
+        if re.search(message, str(raised.value)):
+            return raised.value
+        timeout *= 2
+        assert timeout < WAIT_TIMEOUT_S / 2, f"{raised.value!r} does not match {message!r}"
+
+
 class Cluster(contextlib.ExitStack):
     """Blocking peers. Leaving ``with`` closes them, and their observers and clients.
 
@@ -85,7 +116,8 @@ class Cluster(contextlib.ExitStack):
 
     def peer(self, peer_id: str, objects: Any, cls: Callable[..., Any] = Peer, **options: Any) -> Any:
         """Return a peer that is not started."""
-        return cls(peer_id, self.urls, objects, **{"data_dir": self.directory, **self.options(peer_id), **options})
+        defaults = {"data_dir": self.directory, "limits": ObjectLimits(command_timeout=WAIT_TIMEOUT_S)}
+        return cls(peer_id, self.urls, objects, **{**defaults, **self.options(peer_id), **options})
 
     def start(self, create: Callable[[], Any] = Shop, ids: str = "", *, wait: bool = True, **options: Any) -> Any:
         """Start or restart peers, by default all. Return the first one and its objects."""
@@ -113,7 +145,7 @@ class Cluster(contextlib.ExitStack):
         return raft
 
     def elect(self, peer_id: str) -> None:
-        """Make a peer the leader."""
+        """Make a peer the leader. A stall can still cause another election at any time; see `pin_leader`."""
 
         def is_leader() -> bool:
             for raft in map(self.raft, self.peers.keys() - {peer_id}):
@@ -125,19 +157,38 @@ class Cluster(contextlib.ExitStack):
 
         wait_for(is_leader, f"{peer_id} to lead")
 
+    def pin_leader(self, peer_id: str) -> None:
+        """Make a peer the leader, and let it win every later election. Leadership transfers still work."""
+        leader = self.raft(peer_id).engine.raft
+
+        def restrain(raft: Raft) -> None:
+            campaign = raft.become_pre_candidate
+
+            def campaign_if_ahead(now: float, reason: str) -> None:
+                # Until the peer leads, it may lack entries, and then it cannot win.
+                if (raft.log.last_term, raft.log.last_index) > (leader.log.last_term, leader.log.last_index):
+                    campaign(now, reason)
+
+            raft.become_pre_candidate = campaign_if_ahead  # type: ignore[method-assign]
+
+        for other in self.peers.keys() - {peer_id}:
+            restrain(self.raft(other).engine.raft)
+        self.elect(peer_id)
+
     def compact(self, peer_id: str) -> None:
         """Replace the log of a peer with a snapshot."""
         self.peers[peer_id].refresh()
         self.raft(peer_id).compact(force=True).result(WAIT_TIMEOUT_S)
 
     def corrupt(self, peer_id: str) -> None:
-        """Add the attribute ``stray`` to the `Shop` in one peer's memory."""
+        """Add the attribute ``stray`` to the `Shop` in one peer's memory. Call `pin_leader` for another one first."""
 
         def flip() -> None:
             replica = self.peers[peer_id]._node.replica
-            store = replica.state.store
-            spaces = store.spaces | {"Shop": store.space("Shop").write(b"stray", b"\x63")}
-            replica.state = replica.state._replace(store=store._replace(spaces=spaces))
+            with replica._lock:  # The applier's thread may still be busy.
+                store = replica.state.store
+                spaces = store.spaces | {"Shop": store.space("Shop").write(b"stray", b"\x63")}
+                replica.state = replica.state._replace(store=store._replace(spaces=spaces))
 
         self.peers[peer_id].refresh()
         with self.stalled(peer_id):

@@ -10,7 +10,6 @@ import contextlib
 import json
 import threading
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -136,9 +135,17 @@ def test_granted_lease_is_not_renewed(member: tuple[Peers, Peer, Registry]) -> N
         async with async_client(peers) as client:
             return await client.grant_lease(ttl=SHORT_TTL)
 
+    def register(name: str, lease: int) -> None:
+        try:
+            peer.apply(registry.add, name, lease)
+        except LeaseLostError:
+            # After a stall, the lease has already expired.
+            if time.monotonic() - start < SHORT_TTL:
+                raise
+
     start = time.monotonic()
-    peer.apply(registry.add, "blocking", peer.grant_lease(ttl=SHORT_TTL))
-    peer.apply(registry.add, "asyncio", asyncio.run(grant()))
+    register("blocking", peer.grant_lease(ttl=SHORT_TTL))
+    register("asyncio", asyncio.run(grant()))
     wait_for(lambda: "blocking" not in registry.names, "the expiry")
     assert time.monotonic() - start >= SHORT_TTL
     wait_for(lambda: not registry.names, "the other expiry")
@@ -297,7 +304,8 @@ def test_run_on_one_restarts_after_break(peers: Peers, name: str) -> None:
                 await client.run_on_one(name, fail, ttl=TTL)
 
     asyncio.run(main())
-    assert events == ["started", "cancelled", "started"]
+    # After a stall, the short lease is lost again.
+    assert (events[:2], {*events[2:]}) == (["started", "cancelled"], {"started"})
 
 
 FAILING_PEER = """
@@ -330,20 +338,23 @@ def test_run_on_one_stops_when_peer_fails(tmp_path: Path) -> None:
 
 
 CONTENDER = """
-import json, os, sys, time, zmqraft
+import json, sys, time, zmqraft
 
 me, peers, directory = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
 if me in peers:
-    peer = zmqraft.Peer(me, peers, [], data_dir=directory, secret="s")
+    peer = zmqraft.Peer(me, peers, [], data_dir=directory, secret="s", timeout=None)
 else:
-    peer = zmqraft.Observer(peers, [], secret="s")
+    peer = zmqraft.Observer(peers, [], secret="s", timeout=None)
 with peer, open(f"{directory}/turns", "ab", buffering=0) as turns:
     print("ready", flush=True)
     input()
-    while os.fstat(turns.fileno()).st_size < 200:
+    for remaining in reversed(range(10)):
         with peer.lock("work", ttl=600):
             turns.write(me.encode())
             time.sleep(0.02)
+            # Otherwise, a process that stalls before its next request would miss turns.
+            while remaining and len(peer.locks()["work"].waiters) < 3:
+                time.sleep(0.005)
             turns.write(me.encode())
     print("done", flush=True)
     input()
@@ -353,7 +364,7 @@ with peer, open(f"{directory}/turns", "ab", buffering=0) as turns:
 def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
     peers = {peer_id: free_url() for peer_id in "abc"}
     with contextlib.ExitStack() as stack:
-        client = stack.enter_context(Client(peers, secret="s"))
+        client = stack.enter_context(Client(peers, secret="s", timeout=WAIT_TIMEOUT_S))
         command = (*PYTHON, "-c", CONTENDER)
         processes = [stack.enter_context(Process(*command, me, json.dumps(peers), tmp_path)) for me in "abco"]
         assert [process.readline() for process in processes] == ["ready"] * 4
@@ -364,4 +375,4 @@ def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
         assert [process.readline() for process in processes] == ["done"] * 4
     turns = (tmp_path / "turns").read_text()
     assert turns[::2] == turns[1::2], "two holders at once"
-    assert min(Counter(turns)[me] for me in "abco") >= 0.2 * len(turns), turns
+    assert turns == turns[:8] * 10, "not in the order of the requests"

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from support.command import free_ports
-from support.embedded import HOOKS, SECRET, Cluster, Item, Shop
-from zmqraft import Client, ClosedError, Observer, Peer, Replicated, RequestTimeoutError, command, query
+from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, timeout_error
+from zmqraft import Client, ClosedError, Observer, Peer, Replicated, command, query
 
 URLS = {"a": "127.0.0.1:8047"}
 
@@ -124,8 +124,5 @@ def test_callback_must_not_wait(single: Cluster, caplog: pytest.LogCaptureFixtur
 def test_timeout_names_unreachable_address() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     for peers in ({"a": address}, [address], address):
-        with (
-            Client(peers, secret=SECRET, timeout=0.1) as client,
-            pytest.raises(RequestTimeoutError, match=f"{address} (refuses connections|does not respond|before)"),
-        ):
-            client.query(Shop.get_total)
+        with Client(peers, secret=SECRET) as client:
+            timeout_error(client, lambda caller: caller.query(Shop.get_total), f"{address} refuses connections")

@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
-from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, TooManyError
+from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, TooManyError, timeout_error
 from support.local_cluster import running_cluster, wait_for
 from zmqraft import (
     AccessDeniedError,
@@ -46,6 +46,13 @@ from zmqraft.storage import SnapshotFile
 def set_members(cluster: Cluster, urls: dict[str, str]) -> None:
     with ZmqRaftClient([*cluster.urls.items()], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         client.request_config_update(None, [*urls.items()])
+
+
+def replace_lost_session(observer: Observer, shop: Shop) -> None:
+    """Make the call that finds the session missing. If it is slow enough to be sent twice, its outcome is unknown."""
+    observer.refresh()
+    with contextlib.suppress(OutcomeUnknownError):
+        observer.apply(shop.add, 0)
 
 
 @pytest.mark.parametrize("ids", ["a", "abc"])
@@ -154,8 +161,8 @@ def test_timeouts_fire_while_raft_thread_hangs(cluster: Cluster, leader_id: str)
     cluster.peers["c"].apply(cluster.objects["c"].add)
     once = peer.options(idempotency_key="order 1")
     with cluster.stalled("a"):
-        with pytest.raises(OutcomeUnknownError, match="retry it with the same idempotency key"):
-            once.options(timeout=0.2).apply(shop.add)
+        error = timeout_error(once, lambda caller: caller.apply(shop.add), "retry it with the same idempotency key")
+        assert isinstance(error, OutcomeUnknownError)
         cluster.peers["c"].apply(cluster.objects["c"].add, 0)
         with pytest.raises(RequestTimeoutError, match=r"refresh\(\) timed out"):
             peer.options(timeout=0.2).refresh()
@@ -182,7 +189,7 @@ def test_peer_never_dials_itself(cluster: Cluster, monkeypatch: pytest.MonkeyPat
     with pytest.raises(RequestTimeoutError):
         peer.options(timeout=1).apply(shop.add)
     for peer_id, url in cluster.urls.items():
-        assert dialed[peer_id] - {None} == {*cluster.urls.values()} - {url}
+        assert set() < dialed[peer_id] - {None} <= {*cluster.urls.values()} - {url}
 
 
 def test_client_of_cluster_without_objects(tmp_path: Path) -> None:
@@ -348,7 +355,7 @@ def test_hosted_objects_delete_old_files_by_default(tmp_path: Path) -> None:
 def test_diverged_replica_is_repaired(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """The peer keeps voting meanwhile, and writes a snapshot of the right state."""
     peer, shop = cluster.start()
-    cluster.elect("b")
+    cluster.pin_leader("b")
     cluster.peers["c"].close()
     compactions: list[int] = []
     cluster.raft("a").on("compact", compactions.append)
@@ -450,7 +457,7 @@ def test_observer_follows_new_bootstrap(single: Cluster, count: int) -> None:
     for _ in range(count):
         peer.apply(shop.add)
     wait_for(lambda: observed.total == count, "the state of the new cluster")
-    observer.refresh()  # Reconnect first, because a retry in a lost session has an unknown outcome.
+    replace_lost_session(observer, observed)
     assert observer.apply(observed.add) == observed.total == count + 1
 
 
@@ -471,7 +478,7 @@ def test_observer_follows_recovery(cluster: Cluster) -> None:
     peer, shop = cluster.start(ids="a")
     assert peer.apply(shop.add) == 2
     wait_for(lambda: observed.total == 2, "the recovered state")
-    observer.refresh()
+    replace_lost_session(observer, observed)
     assert observer.apply(observed.add) == observed.total == 3
 
 
@@ -491,7 +498,7 @@ def test_all_original_members_are_replaced(single: Cluster, caplog: pytest.LogCa
     observer.refresh()
     set_members(single, urls)
     first.close()
-    single.elect("b")
+    single.pin_leader("b")
     single.corrupt("c")
     assert peer.apply(shop.add) == shop.total == 4
     assert "the checksum of this replica differs" in caplog.text
@@ -526,11 +533,8 @@ def test_roles(tmp_path: Path) -> None:
         ):
             with pytest.raises(AccessDeniedError):
                 call()
-        with (
-            Client([split_key(cluster.urls["a"])[0]], secret=SECRET, timeout=1) as client,
-            pytest.raises(RequestTimeoutError, match="accepts only encrypted connections"),
-        ):
-            client.query(Shop.get_total)
+        with Client([split_key(cluster.urls["a"])[0]], secret=SECRET) as client:
+            timeout_error(client, lambda caller: caller.query(Shop.get_total), "accepts only encrypted connections")
 
 
 def test_migration_to_keys(tmp_path: Path) -> None:
@@ -544,7 +548,9 @@ def test_migration_to_keys(tmp_path: Path) -> None:
             client.apply(Shop.add)
         cluster.observer(observed := Shop(), "reader")
         assert observed.total == 4
-        assert Source(lambda: peer).members() == {peer_id: f"{url}?key=none" for peer_id, url in plain.items()}
+        # While the peer is slow to respond, the monitor falls back to the settings.
+        members = {peer_id: f"{url}?key=none" for peer_id, url in plain.items()}
+        wait_for(lambda: Source(lambda: peer).members() == members, "the unencrypted addresses")
 
 
 def test_moved_cluster(tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ import pytest
 import zmqraft.asyncio
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import HOOKS, Cluster, Shop
-from support.local_cluster import RawClient, wait_for
+from support.embedded import HOOKS, Cluster, Shop, timeout_error
+from support.local_cluster import RELAXED_TIMEOUTS, RawClient, wait_for
 from support.process_cluster import SECRET
 from zmqraft import (
     AccessDeniedError,
@@ -33,7 +33,6 @@ from zmqraft import (
     KeyValue,
     Replicated,
     RequestError,
-    RequestTimeoutError,
     command,
 )
 from zmqraft.cli.keys import create_key
@@ -222,6 +221,11 @@ class Pages(Replicated):
 objects.append(pages := Pages())
 options["limits"] = ObjectLimits(command_timeout=1)
 """
+    # The raw client does not follow the leader, and the next one would run the command again if it is not committed.
+    code += f"""
+import functools, zmqraft.replicated.peer as module
+module.Settings = functools.partial(module.Settings, **{RELAXED_TIMEOUTS})
+"""
 
     def aborts() -> list[str]:
         return [line for peer_id in "abc" for line in cluster.history[peer_id][0].log if "was aborted" in line]
@@ -327,7 +331,7 @@ def test_reader_snapshots(single: Cluster) -> None:
 def test_refresh_stale_during_rebuild(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader commits more after the repair has copied its state."""
     leader, leader_shop = cluster.start()
-    cluster.elect("a")
+    cluster.pin_leader("a")
     peer, shop = cluster["c"]
     is_copied, may_continue, finish = threading.Event(), threading.Event(), SnapshotLoader.finish
 
@@ -343,8 +347,7 @@ def test_refresh_stale_during_rebuild(cluster: Cluster, monkeypatch: pytest.Monk
     assert is_copied.wait(WAIT_TIMEOUT_S)
     assert [leader.apply(leader_shop.add) for _ in range(2)] == [2, 3]
     assert not peer.ready
-    with pytest.raises(RequestTimeoutError, match="did not catch up"):
-        peer.options(timeout=0.5).refresh()
+    timeout_error(peer, lambda caller: caller.refresh(), "did not catch up")
     with ThreadPoolExecutor(1) as thread:
         total = thread.submit(lambda: peer.refresh() or shop.total)
         may_continue.set()
