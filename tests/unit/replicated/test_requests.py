@@ -472,6 +472,21 @@ def test_switches_cluster_only_with_majority(members: str, leader_id: str | None
         assert "another cluster" in str(caller.session.explain())
 
 
+def test_drops_idle_sessions_of_replaced_cluster(caller: Caller) -> None:
+    """Otherwise, a retransmission would leave the outcome of a call unknown that only the new cluster has seen."""
+    caller.auto_reply_probes = False
+    caller.call("a")
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="old")
+    caller.respond(caller.batch(), Status.OK, [RETURNED])
+
+    caller.session.on_connect(0, caller.now, is_reconnect=True)
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="new")
+    caller.call("b")
+    assert (names(caller.batch()), caller.opened_count) == ("b", 2)
+
+
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_does_not_trust_peer_without_cluster_id(is_leader: bool) -> None:
     """A peer reports no id until its first commit. It may be founding another cluster, in which it is the majority."""

@@ -336,6 +336,7 @@ class CallSession(ClientSession):
         if is_new and info.leader_id is not None and 2 * len(self._members & {*info.peers}) > len(self._members):
             logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
             self.cluster_id = info.cluster_id
+            self._idle_lanes.clear()
             for callback in [*self.on_close]:
                 callback(LeaseLostError("the cluster was restored from a backup, or created anew"))
         return super()._is_other_cluster(info)
