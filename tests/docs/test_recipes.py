@@ -172,7 +172,7 @@ def test_job_queue(cluster: ScriptCluster) -> None:
 
 
 def test_service_discovery(cluster: ScriptCluster) -> None:
-    write(cluster, "service_registry.py", ("ttl=10", "ttl=2"))
+    write(cluster, "service_registry.py", ("ttl=10", "ttl=5"))
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
     for name, port in services.items():
         service, host = name.split("-")

@@ -129,7 +129,9 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
             leaders[:] = [Leader(each, first.store, members="ab") for each in (Shop(), {"Shop": NewShop()})]
 
     assert fuzz(seed, fuzz_seconds, draw, check)
-    assert leaders[0].services.invoker.status()["commands"]["Shop.put"]["calls"]
+    # A timed run can end after a few inputs, or just after the leaders were replaced.
+    if fuzz_seconds is None:
+        assert leaders[0].services.invoker.status()["commands"]["Shop.put"]["calls"]
 
 
 def test_no_response_breaks_the_session(seed: int, fuzz_seconds: float | None) -> None:

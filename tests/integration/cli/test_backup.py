@@ -118,7 +118,7 @@ def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Pat
     # As if c were unreachable from here.
     succeeds("restore", "--copy", file, "a")
     # An empty peer joins the cluster of the first leader that responds.
-    wait_for(lambda: not embedded.raft("c").engine.raft.is_leader, "c to step down")
+    wait_for(lambda: not old.ready, "c to step down, or to lose its leader")
     embedded.start(KeyValue, "ab")
 
     for watch in watches:
@@ -478,7 +478,8 @@ def test_write_error_names_file(shop: tuple[Peer, Shop, str], tmp_path: Path) ->
 @pytest.mark.parametrize("name", ["state", "status"])
 def test_timeout_mentions_missing_credentials(shop: tuple[Peer, Shop, str], name: str) -> None:
     arguments = (name, "-u", shop[2], "--timeout", "0.3")
-    assert b"--secret" in run_command(*arguments).stderr
+    # There is no hint if the time runs out before the connection is established.
+    wait_for(lambda: b"--secret" in run_command(*arguments).stderr, "the hint")
     assert b"--secret" not in run_command(*arguments, "-k", "wrong").stderr
 
 

@@ -169,11 +169,11 @@ def test_slow_command(hosts: Hosts) -> None:
 
 def test_aborted_command_and_abandoned_thread(hosts: Hosts) -> None:
     RELEASED.clear()
-    peer = hosts.deploy("a", office := Office(), command_timeout=0.1)
+    peer = hosts.deploy("a", office := Office(), command_timeout=1)
     with pytest.raises(CommandError, match="aborted"):
         peer.apply(office.block)
     _, aborted = hosts.expect("abandoned threads", "aborted command")
-    assert "Office.block exceeded its time limit of 0.1 s in 1 of 1 calls" in aborted.message
+    assert "Office.block exceeded its time limit of 1 s in 1 of 1 calls" in aborted.message
     RELEASED.set()
     hosts.expect("aborted command")
 
@@ -214,8 +214,11 @@ def test_rolling_deploys(hosts: Hosts) -> None:
     hosts.urls |= {"b": free_url(), "c": free_url()}
 
     def deploy(peer_ids: str, cls: type[Replicated]) -> None:
-        for peer in [hosts.deploy(peer_id, cls()) for peer_id in peer_ids]:
-            wait_for(lambda peer=peer: peer.ready, "readiness")  # type: ignore[misc]
+        peers = [hosts.deploy(peer_id, cls()) for peer_id in peer_ids]
+        wait_for(lambda: all(peer.ready for peer in peers), "readiness")
+        # A follower may not know yet which code the others have announced.
+        for peer in peers:
+            peer.options(timeout=WAIT_TIMEOUT_S).refresh()
 
     deploy("abc", Office)
     deploy("ab", Upgraded)

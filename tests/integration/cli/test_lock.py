@@ -60,7 +60,7 @@ def test_gives_up_or_skips_if_held(peer: Peer, tmp_path: Path) -> None:
 
 def test_does_not_skip_if_cluster_is_down() -> None:
     result = run_command("lock", "-u", free_url(), "--timeout", "0.1", "--skip-if-held", "job", "--", "true")
-    assert_fails_in_one_line(result, "Timed out")
+    assert_fails_in_one_line(result, " 0.1 s: ")
 
 
 def test_lists_waits_and_forwards_signal(peer: Peer) -> None:
@@ -101,7 +101,8 @@ def test_stops_all_processes_before_next_holder(peer: Peer, fault: str, monkeypa
         monkeypatch.undo()
         if fault != "SIGKILL":
             assert wrapper.stop(signal.SIGCONT) == 124
-            assert wrapper.has_logged("no longer held")
+            # A paused wrapper may still hold the lock, by a renewal that it had not passed on to the supervisor.
+            assert fault == "SIGSTOP" or wrapper.has_logged("no longer held")
             wait_for(lambda: not peer.locks(fault), "the release")
 
 

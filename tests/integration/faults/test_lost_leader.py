@@ -89,7 +89,8 @@ def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
                 links.restore(link)
             for link, count in zip(links.links, counts, strict=True):
                 wait_for(lambda link=link, count=count: link.connections > count, "a new connection")
-        after = cluster.wait_applied(client.request_update(None, b"after"))
+            # Otherwise, the next reset could precede any heartbeat, and the series would be one long partition.
+            after = cluster.wait_applied(client.request_update(None, b"after"))
         assert {info.term for info in after.values()} == {info.term for info in before.values()}
 
 

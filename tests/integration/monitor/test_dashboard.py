@@ -23,7 +23,8 @@ from zmqraft.server.config.loading import load_settings
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 
-_TIMEOUTS = {"electionTimeoutMin": 1000, "electionTimeoutMax": 1500}
+#: The leader must not change while the browser starts.
+_TIMEOUTS = {"electionTimeoutMin": 3000, "electionTimeoutMax": 4000}
 _ROW_POSITIONS = """[...document.querySelectorAll("article")].map(
     (card) => [...card.querySelectorAll("dd")].map((value) => value.getBoundingClientRect().top))"""
 _HAS_CHARTS = """parseFloat(byId("rate").innerText) > 0
@@ -73,8 +74,7 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         assert f"{leader} is the leader" not in page.text()
         # The rows of all cards line up, and nothing overflows, even with a peer down.
         page.resize(1280)
-        first, *others = page.evaluate(_ROW_POSITIONS)
-        assert others == [first, first]
+        wait_for(lambda: (cards := page.evaluate(_ROW_POSITIONS)) == cards[:1] * 3 != [], "the wide layout")
         page.resize(360)
         wait_for(lambda: page.evaluate("document.documentElement.scrollWidth") == 360, "the narrow layout")
         take_screenshots(page, "leader-killed")
@@ -87,7 +87,7 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
 
         client.request_config_update(None, [(each, urls[each]) for each in "abc"])
         page.wait_for("3 of 3 peers are up")
-        assert urls["d"] not in page.text()
+        wait_for(lambda: urls["d"] not in page.text(), "d to disappear")
         take_screenshots(page, "member-removed")
 
 
@@ -156,9 +156,15 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
         peer._node.replica.fail(_PRIVATE)
         page.wait_for("The replica of a has failed", "Unavailable")
 
-        texts = {path: served_text(f"{url}/{path}") for path in ("cluster", "monitor", "metrics", "livez", "readyz")}
+        texts = {path: served_text(f"{url}/{path}") for path in ("monitor", "metrics", "livez", "readyz")}
         texts["page"] = page.evaluate("document.documentElement.outerHTML")
-        assert "Office.typo hit a bug" in texts["cluster"]
+
+        def has_findings() -> bool:
+            """An event lacks them if the peer was slow to respond in that round."""
+            texts["cluster"] = served_text(f"{url}/cluster")
+            return "Office.typo hit a bug" in texts["cluster"]
+
+        wait_for(has_findings, "an event with findings")
         for hidden in (_PRIVATE, __file__, str(tmp_path)):
             assert [path for path, text in texts.items() if hidden in text] == []
         resources = page.evaluate("performance.getEntriesByType('resource').map((each) => each.name)")

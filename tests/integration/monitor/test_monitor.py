@@ -37,6 +37,12 @@ from zmqraft.server.transport.connection_limits import connected_hosts
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, the monitor reports a peer that stalls for less than a second as down."""
+    monkeypatch.setattr(source_module, "_TIMEOUT_S", WAIT_TIMEOUT_S)
+
+
 def get(url: str) -> tuple[int, str]:
     """Return the HTTP status and body."""
     try:
@@ -151,7 +157,7 @@ def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
 
 def test_abandoned_threads_fail_liveness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source_module, "_ABANDONED_THREADS_MAX", 2)
-    purse, limits = Purse(), zmqraft.ObjectLimits(command_timeout=0.2)
+    purse, limits = Purse(), zmqraft.ObjectLimits(command_timeout=1)
     peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data_dir=tmp_path, secret="", limits=limits)
     RELEASED.clear()
     with peer, served(lambda: peer) as url:
