@@ -123,7 +123,7 @@ def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
     service.check()
 
     service.deploy(RENAMED_COMMAND)
-    old_seats = service.check()
+    service.check()
 
     service.deploy(RENAMED_COMMAND, NEW_FIELDS)
     assert {ticket["gate"] for ticket in service.check().values()} == {1}
@@ -143,6 +143,5 @@ def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
     service.start(service.release(RENAMED_COMMAND, NEW_FIELDS, MIGRATION, SEAT_LIMIT[:1]))
     after = service.check()
     assert price_of(service.held[service.hold("eve")[0]]) == Decimal("30.5")
-    # Not all seats: if old code leads again during the deploy of NEW_FIELDS, the backfill misses its tickets.
-    assert all(after[each]["barcode"] == before[each]["barcode"] for each in [*old_seats, seat])
+    assert all(after[seat]["barcode"] == ticket["barcode"] for seat, ticket in before.items())
     assert sum(ticket["user"] == "ada" for ticket in after.values()) == 11

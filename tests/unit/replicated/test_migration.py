@@ -140,6 +140,22 @@ def test_volatile_default_is_stored_once() -> None:
     assert len({each.code for each in one.seats.values()}) == 600
 
 
+def test_volatile_default_is_stored_again_after_old_code_has_led() -> None:
+    """In a rolling deploy or a rollback, old code creates instances without the field after the first backfill."""
+    old, new = hold("user"), hold("user", ("code", Any, field(default_factory=uuid4)))
+
+    def run(self: Any) -> None:
+        self.seats[2] = old("bob")
+
+    store = Leader(first := app(seats=Table()), stored(old, seats=Table({1: old("ada")})), types=[new]).store
+    leader = Leader(code := app(run=run, seats=Table()), store, types=[old])
+    leader.apply(code.run)
+    assert orphans(app(seats=Table()), leader.store, old) == ["field Hold.code in App"]
+    leader = Leader(second := app(seats=Table()), leader.store, types=[new])
+    assert second.seats[2].code == second.seats[2].code
+    assert second.seats[1] == first.seats[1]
+
+
 def test_old_code_never_drops_new_field() -> None:
     old, new = hold("user"), hold("user", ("paid", bool, False))
 

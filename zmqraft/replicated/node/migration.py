@@ -74,9 +74,12 @@ def _new_volatile_fields(definition: Definition, schema: Schema | None) -> dict[
 
 def _merged(definition: Definition, schema: Schema | None, omitted: Mapping[str, Collection[str]]) -> Schema:
     versions, attributes, fields, former_fields = schema or Schema({}, [], {}, {})
-    fields = dict(fields)
+    fields, former_fields = dict(fields), dict(former_fields)
     for name, names in definition.codec.fields.items():
-        fields[name] = sorted({*fields.get(name, ()), *names} - {*omitted.get(name, ())})
+        # This code creates instances without those fields, so code that has them must backfill them again.
+        if lacking := {*fields.get(name, ())} - {*names}:
+            former_fields[name] = sorted({*former_fields.get(name, ()), *lacking})
+        fields[name] = sorted({*names} - {*omitted.get(name, ())})
     return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields, former_fields)
 
 

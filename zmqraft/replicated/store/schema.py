@@ -53,9 +53,9 @@ class Schema(NamedTuple):
     versions: dict[str, int]
     #: The paths of the attributes that the ``__init__`` of any code has assigned.
     attributes: list[str]
-    #: By class name, the fields and enum members that any code has had since the last upgrade.
+    #: By class name, the fields and enum members of the latest leader whose code has the class.
     fields: dict[str, list[str]]
-    #: Likewise, those from before the last upgrade. Values that it has left alone may still have them.
+    #: Likewise, those that only earlier code has had. Stored values may still have them.
     former_fields: dict[str, list[str]]
 
 
