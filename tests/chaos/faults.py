@@ -485,14 +485,14 @@ class FaultInjector:
             # A full disk would also stop the peer, so they exclude each other.
             with self._reserve("end", lambda: [peer_id], random), self._cluster.may_exit(peer_id, "Input/output error"):
                 while True:
-                    self._running_process(peer_id)
+                    process = self._running_process(peer_id)
                     with self._traced(peer_id, options) as tracer:
                         while tracer.is_attached and self._cluster.process(peer_id) is not None:
                             self._back_off(f"a sync of {peer_id} to fail")
                         if tracer.injected():
                             break
-                # Another fault may have killed the peer first, which does not matter.
-                self._wait(lambda: self._has_exited(peer_id), f"{peer_id} to exit")
+                # Another fault may have killed the peer first, and may even have started it again.
+                self._wait(lambda: self._cluster.process(peer_id) is not process, f"{peer_id} to exit")
             self._record(f"a sync of {peer_id} has failed")
             _sleep_until(end)
             self._cluster.begin(peer_id)
