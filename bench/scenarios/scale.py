@@ -83,11 +83,11 @@ def _measure(setup: Setup, directory: Path, seconds: float) -> list[str]:
         shares = (min(count - first, _CLIENTS_PER_PROCESS_MAX) for first in range(0, count, _CLIENTS_PER_PROCESS_MAX))
         return [start(_run_clients, cluster.urls, share, in_flight) for share in shares]
 
-    def sample() -> tuple[float, float, Counter[str]]:
+    def sample() -> tuple[float, list[float], Counter[str]]:
         for writer in writers:
             writer.send(None)
         outcomes = sum((writer.receive() for writer in writers), Counter[str]())
-        return time.perf_counter(), cpu_time(cluster.servers[leader]), outcomes
+        return time.perf_counter(), [*map(cpu_time, cluster.servers)], outcomes
 
     cluster = KeyValueServer()
     cluster.size = setup.peers
@@ -97,7 +97,7 @@ def _measure(setup: Setup, directory: Path, seconds: float) -> list[str]:
         others = [*start_clients(setup.idle_clients, 0), *(start(_observe, peers) for _ in range(setup.observers))]
         for worker in writers + others:
             worker.receive()
-        client, leader = stack.enter_context(cluster.blocking_client()), cluster.leader()
+        client = stack.enter_context(cluster.blocking_client())
         term = client.request_log_info().term
         sample()  # starts the load
         time.sleep(seconds / 4)
@@ -109,9 +109,11 @@ def _measure(setup: Setup, directory: Path, seconds: float) -> list[str]:
         for writer in writers:
             writer.kill()
         count = after["done"] - before["done"]
+        # An election can replace the leader, so take the busiest peer.
+        cpu_s, leader = max((cpu_after[index] - cpu_before[index], index) for index in range(cluster.size))
         return [
             f"{count / (ended - started):,.0f}/s",
-            f"{(cpu_after - cpu_before) / count * 1e6:,.0f} µs" if count else "-",
+            f"{cpu_s / count * 1e6:,.0f} µs" if count else "-",
             f"{resident_kib(cluster.servers[leader].pid, peak=True) / 1024:,.0f} MiB",
             f"{after['failed']:,}",
             str(client.request_log_info().term - term),
