@@ -124,6 +124,12 @@ def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "loss" in result.message
 
 
+@pytest.mark.parametrize("run", [7000001082, 7000002349])
+def test_wiped_candidate_may_vote_again(run: int) -> None:
+    """In these runs, it loses its disk before any other peer has reached its term."""
+    assert run_seed(run).violation is None
+
+
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     result = first_seed(mutant, 200)

@@ -206,11 +206,13 @@ class Invariants(Agreement):
         self.configurations[peer.id] = peer.running.raft.configuration
 
     def on_wipe(self, peer_id: str) -> None:
-        """Record that a stopped peer has lost its disk. Its earlier votes remain binding."""
+        """Record that a stopped peer has lost its disk. Its votes for other peers remain binding."""
         old = self._models[peer_id]
         self.logs[peer_id] = []
         lost_log = old.log[: old.held] if old.is_admitted else old.lost_log
-        self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=old.votes, lost_log=lost_log)
+        # Only a candidate counts its own vote, so that one is void unless it has already won.
+        votes = {term: vote for term, vote in old.votes.items() if vote != peer_id or self.leaders.get(term) == peer_id}
+        self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=votes, lost_log=lost_log)
         self._seen.pop(peer_id, None)
 
     def on_recover(self, peer_id: str) -> int:
