@@ -37,6 +37,7 @@ class LeaderSearch:
         self._responded: dict[str, bool] = {}
         #: The connection diagnosis for each peer that did not respond.
         self._problems: dict[str, str] = {}
+        #: The members that `learn` has last parsed.
         self._reported: list[tuple[str, str]] | None = None
         self.learn(())
 

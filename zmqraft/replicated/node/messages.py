@@ -124,8 +124,8 @@ class ReadTable(NamedTuple):
 class Watch(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
-    The value is ``(after, revision, changes)``: each `RecordChange` from one revision, exclusively, up to the other,
-    ordered by revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
+    The value is ``(after, revision, changes)``: each `RecordChange` in the range ``(after, revision]``, ordered by
+    revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
     """
 
     #: The space of a `Table`, such as ``BoxOffice.seats``.
