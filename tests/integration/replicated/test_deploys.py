@@ -95,6 +95,26 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: Cluster) -> None:
     assert client.apply(Extended.double) > 1
 
 
+@pytest.mark.parametrize("is_query", [False, True])
+def test_call_outlasts_failed_handover(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_query: bool) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.node.REPORT_INTERVAL", 1)
+    monkeypatch.setattr("zmqraft.replicated.node.clock._REPORT_TTL", WAIT_TIMEOUT_S)
+    deploy(cluster, Old)
+    deploy(cluster, Extended, "c")
+    cluster.pin_leader("a")
+    transfer = cluster.raft("a").engine.transfer
+
+    def fail_once(*args: object, **options: object) -> None:
+        # The leader is no longer new, so it only waits for members that have reported.
+        monkeypatch.setattr("zmqraft.replicated.node.clock.REPORT_INTERVAL", 0)
+        del transfer.begin
+
+    transfer.begin = fail_once  # type: ignore[assignment, method-assign]
+    client = cluster.client().options(object="Counter")
+    assert (client.query(Extended.half) if is_query else client.apply(Extended.double)) == 0
+    assert "begin" not in vars(transfer)
+
+
 def test_leadership_does_not_bounce(cluster: Cluster) -> None:
     """After a rename, no code has both commands. Leadership only moves to the newer code."""
     deploy(cluster, Old)

@@ -57,10 +57,18 @@ def test_time_slows_down_until_clocks_catch_up() -> None:
 
 def test_ignores_stale_reports_and_former_members() -> None:
     clock = LeaderClock(STORE, 0)
-    for member_id, now in (("stale", 0), ("removed", 10), ("forgotten", 10), ("b", 10)):
+    for member_id, now in (("stale", 0), ("removed", 10), ("b", 10)):
         clock.report(member_id, 0, now)
-    clock.forget("forgotten")
-    assert clock.reachable(["stale", "forgotten", "b"], 13) == {"b": 3_000_000}
+    assert clock.reachable(["stale", "b"], 13) == {"b": 3_000_000}
+
+
+def test_member_is_asked_to_take_over_once_per_report() -> None:
+    clock = LeaderClock(STORE, 0)
+    clock.report("b", 0, 10)
+    clock.mark_asked("b")
+    assert ([*clock.candidates("bc", 11)], [*clock.awaited("bc", 11)]) == ([], ["b"])
+    clock.report("b", 0, 15)
+    assert [*clock.candidates("bc", 15)] == ["b"]
 
 
 @given(st.lists(st.tuples(st.integers(0, 2000), st.lists(st.none() | st.floats(-1e4, 1e4), min_size=3, max_size=3))))

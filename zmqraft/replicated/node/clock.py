@@ -45,14 +45,17 @@ class LeaderClock:
         self._is_set = False
         # By member id: when its report arrived, and its wall clock then. Replaced instead of modified.
         self._reports: dict[str, tuple[float, int]] = {}
+        # The members that were asked to take over since their last report. Also replaced.
+        self._asked: frozenset[str] = frozenset()
 
     def report(self, member_id: str, wall_us: int, now: float) -> None:
         """Record the wall clock of another member."""
         self._reports = self._reports | {member_id: (now, wall_us)}
+        self._asked -= {member_id}
 
-    def forget(self, member_id: str) -> None:
-        """Treat a member as unreachable until its next report."""
-        self._reports = {key: report for key, report in self._reports.items() if key != member_id}
+    def mark_asked(self, member_id: str) -> None:
+        """Leave a member out of `candidates` until its next report."""
+        self._asked |= {member_id}
 
     def reachable(self, members: Collection[str], now: float) -> dict[str, int]:
         """Return the other members that have reported recently, with their current wall clocks in microseconds."""
@@ -61,6 +64,10 @@ class LeaderClock:
             for member_id, (reported_at, wall_us) in self._reports.items()
             if member_id in members and now < reported_at + _REPORT_TTL
         }
+
+    def candidates(self, members: Collection[str], now: float) -> Collection[str]:
+        """Return the members that may be asked to take over now."""
+        return self.reachable(members, now).keys() - self._asked
 
     def awaited(self, members: Collection[str], now: float) -> Collection[str]:
         """Return the members that may be reachable: all of them, until they have had time to report to this leader."""

@@ -372,8 +372,8 @@ class Executor:
         else:
             lagging = migration.lagging_members(target.definition, self._spaces, self.members)
             reason, is_temporary = f"the upgrade of {root} waits for the new code on {', '.join(lagging)}", True
-        reachable = self._clock.reachable(self.members, now := services.now())
-        if (successor := manifests.successor(self._spaces, name, services.peer_id, reachable)) is not None:
+        candidates = self._clock.candidates(self.members, now := services.now())
+        if (successor := manifests.successor(self._spaces, name, services.peer_id, candidates)) is not None:
             self._successor, is_temporary = successor, True
         elif manifests.successor(self._spaces, name, services.peer_id, self._clock.awaited(self.members, now)):
             is_temporary = True

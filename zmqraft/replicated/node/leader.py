@@ -226,7 +226,7 @@ class Leader:
     def _transfer_leadership(self, successor: str) -> None:
         if successor in dict(self._engine.raft.configuration.peers) and not self._engine.transfer.in_progress:
             # A failed transfer blocks writes for an election timeout, so do not repeat it until the member reports.
-            self._clock.forget(successor)
+            self._clock.mark_asked(successor)
             reason = f"the code of {self._services.peer_id} cannot run a call"
             self._engine.transfer.begin(successor, self._services.now(), reason, force=False)
 
@@ -346,9 +346,9 @@ class Leader:
     def _missing_query(self, name: str, state: State) -> bytes:
         services, reason = self._services, missing_method(self._services, name, "query")
         find_successor, now = partial(manifests.successor, state.store.spaces, name, services.peer_id), services.now()
-        if (successor := find_successor(self._clock.reachable(self._members, now))) is not None:
+        if (successor := find_successor(self._clock.candidates(self._members, now))) is not None:
             self._peer.call_soon(partial(self._transfer_leadership, successor))
-        elif not (self._engine.transfer.in_progress or find_successor(self._clock.awaited(self._members, now))):
+        elif find_successor(self._clock.awaited(self._members, now)) is None:
             return refusal(CommandError(reason))
         return POSTPONED + reason.encode()
 
