@@ -226,8 +226,8 @@ class CallSession(ClientSession):
         self._idle_lanes: list[_Lane] = []
         self._opening: _Rpc | None = None
         self._has_work = False
-        # The latency that the timeouts allow for, and when it was measured.
-        self._latency_s, self._measured_at = 0.0, -math.inf
+        # When the latency that the timeouts allow for was measured.
+        self._measured_at = -math.inf
         self._sweep_at, self._sweep_count = math.inf, _SWEEP_COUNT_MIN
         #: The error of the calls after `close`.
         self.close_error: Exception = ClosedError("the client is closed")
@@ -388,8 +388,7 @@ class CallSession(ClientSession):
             limit_s = 0.0
         elif calls and calls[0].is_urgent:
             limit_s = max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO
-        if limit_s < self._latency_s:
-            self._latency_s = limit_s
+        if 2 * limit_s < self._queue_delay_s:
             self.on_latency(limit_s)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
@@ -465,8 +464,8 @@ class CallSession(ClientSession):
             rpc.lane.used_at = now
         rpc.queue.round_trip = now - rpc.sent_at
         if not rpc.is_local:
-            self._latency_s, self._measured_at = now - rpc.link_sent_at, now
-            self.on_latency(self._latency_s)
+            self._measured_at = now
+            self.on_latency(now - rpc.link_sent_at)
         self._retire(rpc)
         calls = rpc.calls
         # The results of calls that were not run sort last.
