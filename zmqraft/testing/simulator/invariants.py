@@ -85,10 +85,12 @@ class Agreement:
         if not engine.last_applied <= commit_index <= raft.log.last_index:
             raise Violation("order", f"{peer_id}: applied <= committed <= last index does not hold")
         if raft.role is Role.LEADER:
-            other = self.leaders.setdefault(term, peer_id)
-            if other != peer_id:
-                raise Violation("election safety", f"{other} and {peer_id} both lead in term {term}")
+            self._check_election(peer_id, term)
         return seen[1]
+
+    def _check_election(self, peer_id: str, term: int) -> None:
+        if (other := self.leaders.setdefault(term, peer_id)) != peer_id:
+            raise Violation("election safety", f"{other} and {peer_id} both lead in term {term}")
 
     def check_committed(self, peer_id: str, index: int, entry: Fingerprint) -> bool:
         """Check state machine safety for a committed entry. Return whether no peer had committed it before."""
@@ -515,7 +517,9 @@ class Invariants(Agreement):
 
     def on_append_sent(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         """Check that a leader has persisted its term before it sends entries."""
-        self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
+        self._check_vote_durable(peer, term := decode_uint(frames[4]), peer.id)
+        # It may crash before the end of its first iteration.
+        self._check_election(peer.id, term)
 
     def on_reply(
         self, peer: SimulatedPeer, request: Sequence[bytes], reply: Sequence[bytes], *, is_repeated: bool
