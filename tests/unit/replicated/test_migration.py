@@ -156,6 +156,31 @@ def test_volatile_default_is_stored_again_after_old_code_has_led() -> None:
     assert second.seats[1] == first.seats[1]
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_default_that_becomes_volatile_is_stored(is_nested: bool) -> None:
+    def types(default: Any) -> list[type]:
+        if not is_nested:
+            return [hold("user", ("code", Any, default))]
+        inner = make_dataclass("Code", [("id", Any, default)])
+        return [hold("user", ("code", Any, field(default_factory=inner))), inner]
+
+    store = stored(old := hold("user"), seats=Table({1: old("ada")}))
+    store = Leader(app(seats=Table()), store, types=types(None)).store
+    Leader(code := app(seats=Table()), store, types=types(field(default_factory=uuid4)))
+    assert code.seats[1].code == code.seats[1].code
+
+
+def test_backfill_skips_unreadable_record_and_is_repeated() -> None:
+    small, large = enum.Enum("Size", "S"), enum.Enum("Size", "S L")  # type: ignore[misc]
+    old, new = hold("size"), hold("size", ("code", Any, field(default_factory=uuid4)))
+    store = stored(old, large, seats=Table({1: old(large.L), 2: old(large.S)}))
+    leader = Leader(code := app(seats=Table()), store, types=[new, small])
+    assert code.seats[2].code == code.seats[2].code
+    assert "cannot read App.seats" in leader.executor.failures["App"]
+    Leader(code := app(seats=Table()), leader.store, types=[new, large])
+    assert code.seats[1].code == code.seats[1].code
+
+
 def test_old_code_never_drops_new_field() -> None:
     old, new = hold("user"), hold("user", ("paid", bool, False))
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from zmqraft.errors import DecodeError
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import stored_names
@@ -46,17 +47,17 @@ def migrate(definition: Definition, spaces: Spaces, members: Collection[str]) ->
     age = age_of(definition.versions, schema)
     if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members)):
         return
-    new_fields = _new_volatile_fields(definition, schema)
+    unfilled = _unfilled_fields(definition, schema)
     if age is Age.NEWER:
-        yield Step(f"{name}.upgrade", partial(_upgrade, definition, new_fields), is_upgrade=True)
-    elif schema != _merged(definition, schema, new_fields):
-        yield Step(f"{name}.__init__", partial(_introduce, definition, new_fields))
+        yield Step(f"{name}.upgrade", partial(_upgrade, definition, unfilled), is_upgrade=True)
+    elif schema != _merged(definition, schema, unfilled):
+        yield Step(f"{name}.__init__", partial(_introduce, definition, unfilled))
     for path in definition.classes:
         for key, marker in definition.initial.get(path, EMPTY).items():
             if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
                 yield from _convert(definition, path, key, marker)
-    if new_fields:
-        yield from _backfill(definition, spaces, new_fields)
+    if unfilled:
+        yield from _backfill(definition, spaces, unfilled)
 
 
 def lagging_members(definition: Definition, spaces: Mapping[str, Space], members: Collection[str]) -> list[str]:
@@ -65,35 +66,32 @@ def lagging_members(definition: Definition, spaces: Mapping[str, Space], members
     return sorted(key for key, each in interfaces.items() if each is None or each.versions != definition.versions)
 
 
-def _new_volatile_fields(definition: Definition, schema: Schema | None) -> dict[str, frozenset[str]]:
+def _unfilled_fields(definition: Definition, schema: Schema | None) -> dict[str, frozenset[str]]:
     """Return the fields that stored values may lack, and whose default differs at each read, such as ``uuid4``."""
-    stored = {} if schema is None else schema.fields
-    volatile = definition.codec.volatile_fields
-    return {name: new for name in volatile if name in stored and (new := volatile[name] - {*stored[name]})}
+    if schema is None:
+        return {}
+    return {
+        name: unfilled
+        for name, volatile in definition.codec.volatile_fields.items()
+        if name in schema.fields and (unfilled := volatile - {*schema.filled_fields.get(name, ())})
+    }
 
 
-def _merged(definition: Definition, schema: Schema | None, omitted: Mapping[str, Collection[str]]) -> Schema:
-    versions, attributes, fields, former_fields = schema or Schema({}, [], {}, {})
-    fields, former_fields = dict(fields), dict(former_fields)
-    for name, names in definition.codec.fields.items():
-        # This code creates instances without those fields, so code that has them must backfill them again.
-        if lacking := {*fields.get(name, ())} - {*names}:
-            former_fields[name] = sorted({*former_fields.get(name, ()), *lacking})
-        fields[name] = sorted({*names} - {*omitted.get(name, ())})
-    return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields, former_fields)
-
-
-def _all_fields(schema: Schema) -> dict[str, list[str]]:
-    """Return the fields and enum members that any code has ever had, by class name."""
-    current, former = schema.fields, schema.former_fields
-    return {name: sorted({*current.get(name, ()), *former.get(name, ())}) for name in former | current}
+def _merged(definition: Definition, schema: Schema | None, unfilled: Mapping[str, Collection[str]]) -> Schema:
+    versions, attributes, fields, filled = schema or Schema({}, [], {}, {})
+    fields, filled, codec = dict(fields), dict(filled), definition.codec
+    for name, names in codec.fields.items():
+        fields[name] = sorted({*fields.get(name, ()), *names})
+        # Not merged, because this code may create instances without the fields that other code has filled.
+        filled[name] = sorted(codec.volatile_fields[name] - {*unfilled.get(name, ())})
+    return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields, filled)
 
 
 def _write_schema(transaction: Transaction, name: str, schema: Schema) -> None:
     transaction.put(SCHEMAS, name.encode(), msgpack.packb(schema))
 
 
-def _introduce(definition: Definition, omitted: Mapping[str, Collection[str]], transaction: Transaction) -> None:
+def _introduce(definition: Definition, unfilled: Mapping[str, Collection[str]], transaction: Transaction) -> None:
     """Store the initial values of new attributes, so that editing ``__init__`` later changes nothing."""
     for path in definition.classes:
         for key, data in definition.initial.get(path, EMPTY).items():
@@ -106,11 +104,11 @@ def _introduce(definition: Definition, omitted: Mapping[str, Collection[str]], t
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))
     schema = read_schema(transaction.spaces, definition.name)
-    _write_schema(transaction, definition.name, _merged(definition, schema, omitted))
+    _write_schema(transaction, definition.name, _merged(definition, schema, unfilled))
 
 
-def _upgrade(definition: Definition, omitted: Mapping[str, Collection[str]], transaction: Transaction) -> None:
-    _introduce(definition, omitted, transaction)
+def _upgrade(definition: Definition, unfilled: Mapping[str, Collection[str]], transaction: Transaction) -> None:
+    _introduce(definition, unfilled, transaction)
     schema = read_schema(transaction.spaces, definition.name)
     assert schema is not None
     # Nested objects come first, so that the upgrade of the outer one can use their commands.
@@ -118,8 +116,8 @@ def _upgrade(definition: Definition, omitted: Mapping[str, Collection[str]], tra
         if version > schema.versions[path]:
             transaction.draft(path).upgrade(schema.versions[path])
     attributes = [path for path in schema.attributes if _record_of(transaction.spaces, path) is not None]
-    schema = Schema({}, attributes, {}, _all_fields(schema))
-    _write_schema(transaction, definition.name, _merged(definition, schema, omitted))
+    schema = schema._replace(versions={}, attributes=attributes)
+    _write_schema(transaction, definition.name, _merged(definition, schema, unfilled))
 
 
 def _record_of(spaces: Mapping[str, Space], attribute: str) -> bytes | None:
@@ -154,22 +152,33 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
 
 
 def _backfill(definition: Definition, spaces: Spaces, fields: Mapping[str, Collection[str]]) -> Iterator[Step]:
-    """Store a value for each of the new ``fields``, in every record that contains an instance of their classes."""
+    """Store a value for each of the ``fields``, in every record that contains an instance of their classes."""
     class_names = [name.encode() for name in fields]
+    errors: deque[DecodeError] = deque(maxlen=1)
 
     def rewrite(name: str, keys: list[bytes], transaction: Transaction) -> None:
         for key in keys:
             old = transaction.space(name).get(key)
             if old is not None and old not in MARKERS and any(class_name in old for class_name in class_names):
-                new = transaction.scope.encode(decode_at(transaction.scope.decode, old, name), old)
-                if new != old:
+                try:
+                    value = decode_at(transaction.scope.decode, old, name)
+                except DecodeError as error:
+                    errors.append(error)
+                    continue
+                if (new := transaction.scope.encode(value, old)) != old:
                     transaction.put(name, key, new)
+
+    def finish(transaction: Transaction) -> None:
+        # The fields then stay unfilled, so that code that can read all records repeats the backfill.
+        if errors:
+            raise errors[0]
+        _introduce(definition, {}, transaction)
 
     for name in [name for name in spaces() if within(name, definition.name)]:
         keys = spaces().get(name, EMPTY).keys()
         while chunk := [*islice(keys, _CHUNK)]:
             yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)
-    yield Step(f"{definition.name}.__init__", partial(_introduce, definition, {}), is_blocking=False)
+    yield Step(f"backfill {definition.name}", finish, is_blocking=False)
 
 
 def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> list[str]:
@@ -188,7 +197,7 @@ def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> lis
             # Only plain values and collections can stand in for each other.
             if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
                 found.append(f"{_KINDS.get(old, 'plain value')} {path}")
-        for class_name, fields in _all_fields(schema).items():
+        for class_name, fields in schema.fields.items():
             known = definition.codec.fields.get(class_name)
             for field in [""] if known is None else sorted({*fields} - {*known}):
                 # The schema lists every class that the code could store, but only stored ones matter.

@@ -53,10 +53,10 @@ class Schema(NamedTuple):
     versions: dict[str, int]
     #: The paths of the attributes that the ``__init__`` of any code has assigned.
     attributes: list[str]
-    #: By class name, the fields and enum members of the latest leader whose code has the class.
+    #: By class name, the fields and enum members that any code has had.
     fields: dict[str, list[str]]
-    #: Likewise, those that only earlier code has had. Stored values may still have them.
-    former_fields: dict[str, list[str]]
+    #: By class name, the fields with a volatile default that every stored instance is known to have.
+    filled_fields: dict[str, list[str]]
 
 
 def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:
