@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -94,6 +95,7 @@ class LeaseKeeper:
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
         self._session, self._driver = channel.session, channel.driver
+        self._process_id = os.getpid()
         self._new_signal = new_signal
         self._signals: dict[Signal, None] = {}
         # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
@@ -114,6 +116,8 @@ class LeaseKeeper:
 
     def loss(self) -> LeaseLostError | None:
         """Return why an acquired lease is no longer held, or None if it is."""
+        if self._is_inherited:
+            return LeaseLostError(f"{self._subject} is not held after a fork: it belongs to the parent process")
         if self._error is None and self._hold_seconds() <= 0:
             self._fail(LeaseLostError(f"no renewal has succeeded for {_GIVE_UP_AT * self.terms.ttl:g} s"))
         if (cause := self._error) is None:
@@ -159,11 +163,18 @@ class LeaseKeeper:
 
         ``error`` is the exception that the caller is handling, if any.
         """
+        if self._is_inherited:
+            return
         is_orderly = self._is_acquired and self._error is None and isinstance(error, Exception | None)
         self.stop()
         if not isinstance(error, GeneratorExit):
             seconds = min(self.terms.call_timeout, self.terms.ttl) if is_orderly else _ABORT_WAIT
             await self._wait(lambda: self._is_released, self._driver.now() + seconds)
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether this is a forked child, in which no thread would report a loss."""
+        return os.getpid() != self._process_id
 
     @property
     def _subject(self) -> str:

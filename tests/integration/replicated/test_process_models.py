@@ -80,6 +80,26 @@ client.apply(KeyValue.put, "after", 1)
     wait_for(lambda: kv.items().keys() == {"before", "child", "grandchild", "after"}, "all writes")
 
 
+@pytest.mark.parametrize("acquire", ["lock('name', ttl=600)", "lease(ttl=600)"])
+@pytest.mark.usefixtures("kv")
+def test_forked_child_does_not_hold_lease(tmp_path: Path, acquire: str) -> None:
+    """The child would not notice when the parent releases or loses it."""
+    source = f"""
+def child():
+    assert not held.is_held and held.wait_lost()
+    try:
+        held.__exit__(None, None, None)
+    except LeaseLostError as error:
+        print(error)
+
+with Client.from_config(CONFIG, timeout=TIMEOUT) as client, client.{acquire} as held:
+    with client._channel.driver._lock:
+        in_child(child)
+    assert held.is_held
+"""
+    assert "the parent process" in run(source, tmp_path)[0]
+
+
 def test_asyncio_client_works_after_fork(tmp_path: Path, kv: KeyValue) -> None:
     source = """
 async def main():
