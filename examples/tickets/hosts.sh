@@ -31,7 +31,8 @@ start() {
 
 # Wait for at most two minutes until a host has logged a text. Return 1 if it exits first.
 wait_logged() {
-  for _ in $(seq 1200); do
+  for tick in $(seq 1200); do
+    [ "$tick" != 300 ] || echo "still waiting for $1; see host-$1/log" >&2
     is_running "$1" || { grep -q "$2" "host-$1/log"; return; }
     if grep -q "$2" "host-$1/log"; then return; fi
     sleep 0.1

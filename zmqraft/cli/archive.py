@@ -11,6 +11,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Iterator
+from itertools import islice
 from typing import IO, Any, Final, NamedTuple
 
 import click
@@ -23,8 +24,10 @@ from zmqraft.client import SnapshotChunk, ZmqRaftSubscriber
 from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.url import parse_url, split_key
-from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes
+from zmqraft.replicated.node.restore import RESTORED
+from zmqraft.replicated.store import entries, gaps
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes, snapshot_header
+from zmqraft.storage.fs.failure import wrap_os_errors
 
 _MAGIC: Final = b"zmqraft backup 1\n"
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
@@ -58,7 +61,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         base_index, index, last_index = 0, 0, log.read_index(timeout=cluster.timeout)
         members = {peer_id: split_key(url)[0] for peer_id, url in log.request_config(timeout=cluster.timeout).peers}
         # The end of the usable data. The leader may compact its log, or change, at any point of the download.
-        start = end = file.write(_MAGIC + msgpack.packb(members))
+        start = end = snapshot_end = file.write(_MAGIC + msgpack.packb(members))
         while index < last_index:
             item = log.get_batch(cluster.timeout)
             if not isinstance(item, SnapshotChunk) or item.offset == 0:
@@ -71,6 +74,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                 if item.is_last:
                     _discard_between(file, start, end)
                     base_index, index, end = item.index, item.index, file.tell()
+                    snapshot_end = end
                 continue
             for offset in range(len(item)):
                 if item.type(offset) == EntryType.STATE:
@@ -83,6 +87,11 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         raise click.ClickException(_NO_OBJECTS)
     file.write(_digest(file, end))
     file.flush()
+    if end == snapshot_end and snapshot_header(islice(_read_values(file, "the download"), 1, None))[1] == RESTORED:
+        raise click.ClickException(
+            "the peer that responded has an unfinished restore, so it lacks any newer writes of the old cluster. To "
+            "read those, stop the restored peers, and retry. For details, run zmqraft status"
+        )
 
 
 def _discard_after(file: IO[bytes], offset: int) -> None:
@@ -117,7 +126,8 @@ def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterat
     """`replay` a backup file, or else the history of the cluster."""
     with tempfile.TemporaryFile() if backup is None else open(backup, "rb") as file:
         if backup is None:
-            download(cluster, file)
+            with wrap_os_errors(f"write a temporary file in {tempfile.gettempdir()} (TMPDIR)"):
+                download(cluster, file)
         yield replay(file, backup or "the history of the cluster")
 
 
@@ -165,6 +175,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
 
 
 def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
+    if not file.seekable():
+        raise click.ClickException(f"{name} is a pipe, but a backup is verified before it is used; save it to a file")
     size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
     file.seek(0)
     if file.read(len(_MAGIC)) != _MAGIC:
@@ -186,6 +198,8 @@ def state_before(steps: Iterator[Step], revision: int | None) -> Store:
         )
     for before, transactions, store in steps:
         if revision is not None and revision <= store.revision:
+            if gaps.is_skipped(store, revision):
+                raise click.ClickException(f"revision {revision} was skipped by a restore or a recovery; is it a typo?")
             spaces, last = before.spaces.copy(), before.revision
             for each in transactions:
                 if each.revision >= revision:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import tempfile
 from pathlib import Path
 
@@ -24,7 +25,11 @@ def backup(cluster: ClusterAddress, file: Path) -> None:
     The backup has every write that was acknowledged before it began, and the retained history. FILE must not exist, and
     appears only once it is complete. Requires the reader role.
     """
+    if str(file) == "-":
+        raise click.ClickException("a backup cannot be written to standard output; name a file")
     _check_absent(file)
+    # Schedulers end an overdue job with SIGTERM, which would otherwise leave the partial file behind.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with wrap_os_errors(f"write {file}"):
         handle, name = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
         try:

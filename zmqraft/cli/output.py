@@ -59,7 +59,7 @@ class Output:
 
     def json(self, record: Mapping[str, Any]) -> None:
         """Write one line of JSON."""
-        self.write(json.dumps(record, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n")
+        self.write(json.dumps(record, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n")
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.

@@ -51,10 +51,10 @@ _LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this ad
 _BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
 #: The remedy for peers that disagree on the cluster ID. Either side may have acknowledged writes that the other lacks.
 OTHER_CLUSTER_REMEDY: Final = (
-    "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup -u URL FILE, "
-    "or copy a stopped peer's data), and decide which one to keep. After a restore, that means to keep or abandon the "
-    "restore. Then stop ALL peers of the cluster that you give up, move their data directories away, and restart them "
-    "with the full list of peers"
+    "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup while the "
+    "other one is stopped, or copy a stopped peer's data), and decide which one to keep. After a restore, that means "
+    "to keep or abandon the restore. Then stop ALL peers of the cluster that you give up, move their data directories "
+    "away, and restart them with the full list of peers"
 )
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
 #: The message and remedy for each kind of connection failure.

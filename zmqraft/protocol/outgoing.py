@@ -82,7 +82,7 @@ class Failure(enum.Enum):
     HUNG_UP = "closed the connection during the handshake"
     LOST = "was connected, but the connection was closed or timed out"
     NO_RESPONSE = "accepts connections but does not respond to requests"
-    KEYS_NEEDED = "accepts only encrypted connections: set keys to the path of a key file"
+    KEYS_NEEDED = "accepts only encrypted connections: set keys (or --keys) to the path of a key file"
     NO_KEYS = "has no keys, but its url has one: set keys on that peer"
     OTHER_KEY = "repeatedly failed the CURVE handshake with server key {key}: check that this is its public key"
     KEY_REFUSED = (

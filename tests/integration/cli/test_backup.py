@@ -34,7 +34,7 @@ from support.embedded import Cluster
 from support.local_cluster import SECRET as LOG_SECRET
 from support.local_cluster import running_cluster, wait_for
 from support.logs import batch_of, make_entry
-from support.process import ZMQRAFT
+from support.process import ZMQRAFT, Process
 from support.process_cluster import SECRET
 from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
 from zmqraft.cli import archive
@@ -163,6 +163,11 @@ def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, cap
         # The restore must be recognized in a later snapshot too.
         embedded.raft("a").compact(force=True).result(WAIT_TIMEOUT_S)
 
+    # Such a backup would seem to have saved the newer writes of b and c.
+    result = run_command("backup", "-u", embedded.urls["a"], "-k", embedded.options()["secret"], tmp_path / "again")
+    assert_fails_in_one_line(result, "unfinished restore")
+    assert not (tmp_path / "again").exists()
+
     result = run_command("status", "--timeout", str(WAIT_TIMEOUT_S))
     assert (result.returncode, b"different clusters" in result.stderr) == (1, True)
     result = run_command("doctor", "--json", "--timeout", str(WAIT_TIMEOUT_S))
@@ -247,6 +252,8 @@ def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:
     with peer.lock("lock") as lock:
         assert min(lock.token, peer.apply(store.put, "other", "new")) > max(lost) + 10**8
     assert store.get("key") is None
+    # After a jump, a revision with a missing digit would otherwise undo everything since.
+    assert_fails_in_one_line(run_command("state", "--before", str(lock.token // 10)), "was skipped")
 
 
 # --- the output -------------------------------------------------------------------------------------------------------
@@ -318,6 +325,11 @@ def test_prints_state(backup: Backup) -> None:
     ]
     assert records("state", "--backup", backup.file, "Shop.till") == [{"path": "Shop.till.total", "value": -6}]
     assert records("state", "--backup", backup.file, "Shop.notes")[0]["value"] == "n" * 1000 + "!" + "?" * 200_000
+
+
+def test_json_escapes_lone_surrogate(embedded: Cluster) -> None:
+    embedded.client().apply(KeyValue.put, "name", os.fsdecode(b"\x80"))
+    assert rb'"\udc80"' in succeeds("state", "--json", "--timeout", str(WAIT_TIMEOUT_S))
 
 
 @pytest.mark.parametrize("name", ["state", "history"])
@@ -416,6 +428,23 @@ def test_failed_restore_writes_nothing(backup: Backup, tmp_path: Path) -> None:
     assert [*(tmp_path / "data" / "a").iterdir()] == []
 
 
+def test_peer_cannot_start_after_write_error_in_restore(backup: Backup, tmp_path: Path) -> None:
+    config = write_config(tmp_path, [["a", free_url()]])
+    restore = ("restore", "--copy", "-c", config, backup.file, "a")
+    with mock.patch.object(Store, "parts", return_value=map(os.fstat, [-1])):
+        assert_fails_in_one_line(run_command(*restore), "Bad file descriptor")
+    with pytest.raises(ConfigurationError, match="was interrupted"), Peer.from_config(config, Shop(), id="a"):
+        pass
+    succeeds(*restore)
+
+
+def test_refuses_pipes() -> None:
+    assert_fails_in_one_line(run_command("backup", "-"), "standard output")
+    with subprocess.Popen(["true"], stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert_fails_in_one_line(run_command("state", "--backup", f"/dev/fd/{process.stdout.fileno()}"), "a pipe")
+
+
 def test_restores_only_one_peer(backup: Backup, tmp_path: Path) -> None:
     config = write_config(tmp_path, [["b", free_url()], ["a", free_url()]], keys="missing")
     assert_fails_in_one_line(run_command("restore", "-c", config, backup.file, "b"), "restore a, not b")
@@ -468,16 +497,31 @@ def test_failed_backup_leaves_no_file(tmp_path: Path) -> None:
     assert [*directory.iterdir()] == []
 
 
+def test_terminated_backup_leaves_no_file(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT_TIMEOUT_S)
+        url = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+        with Process(
+            *ZMQRAFT, "backup", "-u", url, "--timeout", str(WAIT_TIMEOUT_S), str(tmp_path / "backup")
+        ) as process:
+            server.accept()[0].close()
+            process.terminate()
+            assert process.wait(WAIT_TIMEOUT_S) != 0
+    assert [*tmp_path.iterdir()] == []
+
+
 def test_write_error_names_file(shop: tuple[Peer, Shop, str], tmp_path: Path) -> None:
+    with mock.patch.object(archive, "download", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        assert_fails_in_one_line(run_command("state", "-u", shop[2]), "TMPDIR", "No space left")
     with mock.patch("zmqraft.cli.backup.download", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         result = run_command("backup", "-u", shop[2], file := tmp_path / "backup")
     assert_fails_in_one_line(result, f"cannot write {file}: No space left")
     assert [*tmp_path.iterdir()] == []
 
 
-@pytest.mark.parametrize("name", ["state", "status"])
-def test_timeout_mentions_missing_credentials(shop: tuple[Peer, Shop, str], name: str) -> None:
-    arguments = (name, "-u", shop[2], "--timeout", "0.3")
+@pytest.mark.parametrize("name", ["state", "status", "backup"])
+def test_timeout_mentions_missing_credentials(shop: tuple[Peer, Shop, str], tmp_path: Path, name: str) -> None:
+    arguments = (name, "-u", shop[2], "--timeout", "0.3", *[tmp_path / "backup"] * (name == "backup"))
     # There is no hint if the time runs out before the connection is established.
     wait_for(lambda: b"--secret" in run_command(*arguments).stderr, "the hint")
     assert b"--secret" not in run_command(*arguments, "-k", "wrong").stderr

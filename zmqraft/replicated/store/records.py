@@ -220,6 +220,12 @@ def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
 
     If the space does not exist, return the revision of the snapshot, since it may just have been dropped.
     """
+    spaces, _, revision = snapshot_header(chunks)
+    return int(spaces[name][-1] if name in spaces else revision)
+
+
+def snapshot_header(chunks: Iterator[bytes]) -> tuple[dict[str, Any], bytes, int]:
+    """Return the headers of the spaces, the entry id and the revision, from the first chunks of a snapshot file."""
     data = b""
     for chunk in chunks:
         data += chunk
@@ -227,11 +233,11 @@ def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
         unpacker.feed(data[len(SNAPSHOT_MAGIC) :])
         try:
             unpacker.read_array_header()
-            spaces, _origin, _entry_id, revision = (unpacker.unpack() for _ in range(4))
+            spaces, _origin, entry_id, revision = (unpacker.unpack() for _ in range(4))
         except msgpack.OutOfData:
             continue
-        return int(spaces[name][-1] if name in spaces else revision)
-    return 0
+        return spaces, entry_id, revision
+    return {}, b"", 0
 
 
 class _LoadedTree:

@@ -468,8 +468,7 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
     check_restored_id(settings.id, settings.peers)
     peers = _new_configuration(settings, ClusterConfiguration.from_value(settings.peer_urls), None).to_value()
     data = settings.data
-    with lock_directory(data.directory), _restoring(data):
-        last_term, chunks = load()
+    with lock_directory(data.directory), _restoring(data, load) as (last_term, chunks):
         term, context = last_term + RECOVERY_TERM_MARGIN, SnapshotContext(peers, is_zmqraft=True)
         SnapshotFile.create(data.snapshot_path, 1, term, chunks, context=context).close()
         open_log(settings).close()
@@ -481,26 +480,27 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
 
 
 @contextlib.contextmanager
-def _restoring(data: DataSettings) -> Iterator[None]:
-    """Mark a data directory as incomplete, so that its peer cannot start, not even as part of an empty cluster."""
+def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
+    """Yield ``load()``, and keep the peer from starting, even as an empty one, until the block has succeeded."""
     marker, paths = data.directory / RESTORING, (data.raft_path, data.log_path, data.snapshot_path, data.state_path)
     is_retry = marker.exists()
     for path in filter(Path.exists, paths):
         if not is_retry:
             raise ConfigurationError(
-                f"{path} exists, and a restore never overwrites data. Stop ALL peers, move ALL of their data "
-                f"directories away (on this host, {data.directory}), and retry"
+                f"{path} exists, and a restore never overwrites data. Stop ALL peers of the cluster that you are "
+                f"replacing, move ALL of their data directories away (on this host, {data.directory}), and retry"
             )
         # No peer has run since the marker was written, so this is from an interrupted restore.
         (shutil.rmtree if path.is_dir() else Path.unlink)(path)
     marker.touch()
     OS_FILE_SYSTEM.sync_directory(str(data.directory))
     try:
-        yield
+        loaded = load()
     except Exception:
         # The backup or the revision was refused.
-        if not is_retry and not any(path.exists() for path in paths):
+        if not is_retry:
             marker.unlink()
         raise
+    yield loaded
     marker.unlink()
     OS_FILE_SYSTEM.sync_directory(str(data.directory))

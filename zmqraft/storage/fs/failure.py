@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import Final
 
-from zmqraft.errors import StorageError, StorageFailedError
+from zmqraft.errors import StorageError, StorageFailedError, ZmqRaftError
 
 #: The unit of atomic disk writes, in bytes.
 SECTOR_SIZE: Final = 512
@@ -91,6 +91,8 @@ def wrap_os_errors(action: str) -> Iterator[None]:
     """Convert an OSError into a StorageError that names the failed action."""
     try:
         yield
+    except ZmqRaftError:
+        raise  # A timeout is also an OSError.
     except OSError as error:
         raise StorageError(f"cannot {action}: {describe(error)}") from error
 
