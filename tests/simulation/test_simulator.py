@@ -130,6 +130,11 @@ def test_wiped_candidate_may_vote_again(run: int) -> None:
     assert run_seed(run).violation is None
 
 
+def test_wipe_spares_quorum_of_partly_written_change() -> None:
+    """In this run, the leader loses power while it writes a promotion, whose quorum needs the victim."""
+    assert run_seed(8000002126).violation is None
+
+
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     result = first_seed(mutant, 200)

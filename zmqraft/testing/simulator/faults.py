@@ -478,6 +478,7 @@ class Faults:
         cluster, invariants = self._cluster, self._cluster.invariants
         rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
         configs = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
+        configs += filter(None, (cluster.peers[id].last_configuration for id in rest if not cluster.peers[id].engine))
         if (
             self._is_healed
             or self._corrupted

@@ -18,6 +18,7 @@ from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.session.session import ClientSession
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
@@ -239,6 +240,8 @@ class SimulatedPeer:
         self.disk = SimulatedDisk(f"host-{settings.id}")
         self.clock = Clock()
         self.engine: Engine | None = None
+        #: The configuration when the process last stopped. It may have been writing that to its log.
+        self.last_configuration: ClusterConfiguration | None = None
         self.log: SimulatedLog
         self.persistence: RaftPersistence
         self.machine: StateMachineBase
@@ -354,6 +357,8 @@ class SimulatedPeer:
     def stop(self) -> None:
         """Terminate the process."""
         self.incarnation += 1
+        if self.engine is not None:
+            self.last_configuration = self.engine.raft.configuration
         self.engine = None
         self.inbox = []
         self._calls = []
