@@ -429,7 +429,7 @@ def test_volatile_default_is_fixed_by_the_first_command(module: Any, kind: str) 
     inner = make_dataclass("Inner", [("id", UUID, field(default_factory=uuid4))])
     old, new = make_class(kind), make_class(kind, id=uuid4, slow=lambda: 1, inner=inner, tags=set, model=Model)
     codec, record = module.Codec([], [new, inner, Model]), Codec([], [old]).encode(old())
-    assert codec.volatile_fields["Hold"] == {"id", "slow", "inner"}
+    assert codec.volatile_fields["Hold"] == {"id", "slow", "inner", "model"}
     scope = codec.scope()
     hold = scope.decode(record)
     assert codec.decode(scope.encode(hold, record)) == hold

@@ -88,8 +88,9 @@ class Shape(Kind):
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
-        """The fields whose default may differ between calls."""
-        return frozenset(name for name, each in self.defaults.items() if each and not _is_constant(each.factory))
+        """The fields whose default may differ between calls, which is any factory that is not a built-in type."""
+        constant = (None, *FACTORIES.values())
+        return frozenset(name for name, each in self.defaults.items() if each and each.factory not in constant)
 
     @cached_property
     def frozen_class(self) -> type:
@@ -203,16 +204,6 @@ def _constant(value: object) -> Default:
 
 def _factory(factory: Callable[[], Any]) -> Default:
     return Default(lambda _: factory(), factory)
-
-
-def _is_constant(factory: Any) -> bool:
-    if factory is None or factory in FACTORIES.values():
-        return True
-    if not isinstance(factory, type):
-        return False
-    hooks = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
-    shape = shape_of(factory, "")
-    return shape is not None and not shape.volatile_names and not any(getattr(factory, hook, None) for hook in hooks)
 
 
 def _model_default(field: Any) -> Default | None:
