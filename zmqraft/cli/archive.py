@@ -89,8 +89,9 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
     file.flush()
     if end == snapshot_end and snapshot_header(islice(_read_values(file, "the download"), 1, None))[1] == RESTORED:
         raise click.ClickException(
-            "the peer that responded has an unfinished restore, so it lacks any newer writes of the old cluster. To "
-            "read those, stop the restored peers, and retry. For details, run zmqraft status"
+            "the peer that responded has an unfinished restore. To finish it, start the other peers with empty data "
+            "directories. To read the old cluster instead, which may have newer writes, stop the restored peers. For "
+            "details, run zmqraft status"
         )
 
 
@@ -124,11 +125,16 @@ def _digest(file: IO[bytes], size: int) -> bytes:
 @contextlib.contextmanager
 def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[Step]]:
     """`replay` a backup file, or else the history of the cluster."""
-    with tempfile.TemporaryFile() if backup is None else open(backup, "rb") as file:
-        if backup is None:
-            with wrap_os_errors(f"write a temporary file in {tempfile.gettempdir()} (TMPDIR)"):
-                download(cluster, file)
+    with _download_temporary(cluster) if backup is None else open(backup, "rb") as file:
         yield replay(file, backup or "the history of the cluster")
+
+
+def _download_temporary(cluster: ClusterAddress) -> IO[bytes]:
+    # After a write error, closing the file fails too.
+    with wrap_os_errors(f"write a temporary file in {tempfile.gettempdir()} (TMPDIR)"), contextlib.ExitStack() as stack:
+        download(cluster, file := stack.enter_context(tempfile.TemporaryFile()))
+        stack.pop_all()
+    return file
 
 
 def read_members(file: IO[bytes], name: str) -> dict[str, str]:

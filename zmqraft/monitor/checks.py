@@ -318,7 +318,7 @@ def _restore(cluster: Cluster) -> Iterator[Finding]:
             "unfinished restore",
             (),
             f"{reason[0].upper()}{reason[1:]}.",
-            "Before you move a data directory away, back it up: it may have writes that the restored cluster lacks.",
+            "Keep the data directories that you move away: they may have writes that the restored cluster lacks.",
             blocks_writes=True,
             transient=True,
         )

@@ -511,12 +511,18 @@ def test_terminated_backup_leaves_no_file(tmp_path: Path) -> None:
 
 
 def test_write_error_names_file(shop: tuple[Peer, Shop, str], tmp_path: Path) -> None:
-    with mock.patch.object(archive, "download", side_effect=OSError(errno.ENOSPC, "No space left on device")):
-        assert_fails_in_one_line(run_command("state", "-u", shop[2]), "TMPDIR", "No space left")
     with mock.patch("zmqraft.cli.backup.download", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         result = run_command("backup", "-u", shop[2], file := tmp_path / "backup")
     assert_fails_in_one_line(result, f"cannot write {file}: No space left")
     assert [*tmp_path.iterdir()] == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_write_error_names_temporary_directory(shop: tuple[Peer, Shop, str]) -> None:
+    with mock.patch.object(archive, "tempfile") as temporary, Path("/dev/full").open("w+b") as full:
+        temporary.TemporaryFile.return_value = full
+        result = run_command("state", "-u", shop[2], "-k", SECRET, "--timeout", str(WAIT_TIMEOUT_S))
+    assert_fails_in_one_line(result, "TMPDIR", "No space left")
 
 
 @pytest.mark.parametrize("name", ["state", "status", "backup"])

@@ -263,7 +263,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
     reasons = {
         (with_key(peer.url, other_key), unknown): f"repeatedly failed the CURVE handshake with server key {other_key}",
         (peer.url, unknown): f"does not accept the key of this process: add its public key, {other_key}",
-        (peer.url, None): "accepts only encrypted connections: set keys (or --keys) to the path of a key file",
+        (peer.url, None): "accepts only encrypted connections: set keys",
     }
     for (url, path), reason in reasons.items():
         with ZmqRaftPeerClient(url, keys=path) as client:

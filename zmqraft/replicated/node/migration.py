@@ -178,7 +178,7 @@ def _backfill(definition: Definition, spaces: Spaces, fields: Mapping[str, Colle
         keys = spaces().get(name, EMPTY).keys()
         while chunk := [*islice(keys, _CHUNK)]:
             yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)
-    yield Step(f"backfill {definition.name}", finish, is_blocking=False)
+    yield Step(f"finish backfill {definition.name}", finish, is_blocking=False)
 
 
 def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> list[str]:

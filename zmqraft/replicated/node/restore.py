@@ -39,7 +39,7 @@ def explain_split(engine: Engine, now: float) -> str | None:
     ids = ", ".join(sorted(awaited))
     return (
         f"started without data and cannot be admitted, because it has joined a different cluster than {ids}. This "
-        "happens if an old peer is still running after a restore. Check the addresses, and back up both clusters. To "
-        f"keep the data of {ids}, stop ALL peers of the other cluster, including this one, move their data directories "
-        "away, and start them again. Otherwise, run zmqraft doctor"
+        "happens if an old peer is still running after a restore. Check the addresses, and delete no data. To keep the "
+        f"data of {ids}, stop ALL peers of the other cluster, including this one, move their data directories away, "
+        "and start them again. Otherwise, run zmqraft doctor"
     )
