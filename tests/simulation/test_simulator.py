@@ -135,6 +135,11 @@ def test_wipe_spares_quorum_of_partly_written_change() -> None:
     assert run_seed(8000002126).violation is None
 
 
+def test_corruption_spares_only_member() -> None:
+    """In this run, a cluster of one member is still replaying its log when the fault begins."""
+    assert run_seed(41007148, workload=OBJECTS).violation is None
+
+
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     result = first_seed(mutant, 200)

@@ -273,12 +273,15 @@ class Applications:
         """
         node = random.choice([app.node for app in self._alive if app.node is not None])
         replica, stores = (node.member or node).replica, self.history.stores
+        peer = None if node.member is None else node.member.peer
 
         def apply(batch: EntryBatch, known: Mapping[tuple[int, int], Store] = {}) -> None:
             position, store = replica.state
             is_next = replica.failure is None and batch.first_index <= position.log_index + 1 <= batch.last_index
             is_due = is_next and batch.last_index < len(stores) and stores[batch.last_index].entry_id != store.entry_id
-            if is_due and not known:
+            # The only member has nobody to copy the state from, so it refuses all requests until it is restarted.
+            is_alone = peer is not None and len(peer.engine.raft.configuration.urls) == 1
+            if is_due and not known and not is_alone:
                 del replica.apply
                 spaces = store.spaces | {_CORRUPTION: EMPTY.write(b"key", b"value")}
                 replica.state = replica.state._replace(store=store._replace(spaces=spaces))
