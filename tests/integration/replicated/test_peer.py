@@ -29,6 +29,7 @@ from zmqraft import (
     ObjectLimits,
     Observer,
     OutcomeUnknownError,
+    ReplicaFailedError,
     RequestTimeoutError,
     ZmqRaftError,
 )
@@ -272,6 +273,16 @@ def test_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFi
 
 
 # --- storage and repair -----------------------------------------------------------------------------------------------
+
+
+def test_only_member_refuses_calls_after_replica_failure(single: Cluster) -> None:
+    """It has nobody to copy the state from, but its log is intact."""
+    peer, shop = single.start()
+    peer.apply(shop.add)
+    peer._node.replica.fail("corrupted")
+    with pytest.raises(ReplicaFailedError, match="Restart it"):
+        single.client().apply(Shop.add)
+    assert single.start()[1].total == 1
 
 
 def test_log_is_compacted(single: Cluster) -> None:
