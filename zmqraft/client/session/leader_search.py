@@ -125,7 +125,9 @@ class LeaderSearch:
     def explain(self) -> str | None:
         """Describe why the search has not succeeded: no leader, or the connection problems, if known."""
         if not self.has_responses:
-            return "; ".join([*self._problems.values()][:_PROBLEMS_MAX]) or None
+            problems = [*self._problems.values()][:_PROBLEMS_MAX]
+            # Joining would turn a `Problem` into a plain string, without its kind of failure.
+            return problems[0] if len(problems) == 1 else "; ".join(problems) or None
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
         missing = [ids.get(url, split_key(url)[0]) for url, responded in self._responded.items() if not responded]
         return "the cluster has no leader" + (f"; no response from {', '.join(sorted(missing))}" if missing else "")
