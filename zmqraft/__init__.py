@@ -32,6 +32,7 @@ from zmqraft.errors import (
     RequestExpiredError,
     RequestTimeoutError,
     ResultForgottenError,
+    SchemaError,
     StorageError,
     ZmqRaftError,
 )
@@ -88,6 +89,7 @@ __all__ = [
     "RequestExpiredError",
     "RequestTimeoutError",
     "ResultForgottenError",
+    "SchemaError",
     "StorageError",
     "Table",
     "Timer",

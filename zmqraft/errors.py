@@ -217,6 +217,14 @@ class DecodeError(CommandError):
     """
 
 
+class SchemaError(CommandError):
+    """This version of the code does not fit the stored data, so it would misread or lose some of it.
+
+    A peer raises this at startup if its code needs a migration. A call or read raises it if its code is older than the
+    data, or would drop a field that it does not know.
+    """
+
+
 class OutcomeUnknownError(RequestTimeoutError):
     """A command got no response, and may or may not take effect.
 
