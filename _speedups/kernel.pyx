@@ -11,7 +11,7 @@ from cpython.object cimport PyObject_GenericSetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint32_t, uint64_t
-from libc.string cimport memcpy
+from libc.string cimport memchr, memcpy
 
 import zlib
 
@@ -21,8 +21,9 @@ from zmqraft.errors import DecodeError
 cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void *context)
 
-# Keep in sync with _kernel.py, keys.py and records.py.
+# Keep in sync with _kernel.py, keys.py, records.py and codec/layout.py.
 cdef enum:
+    OBJECT = 0xAC
     STR_KEY = 3
     INT_KEY = 5
     SIMPLE_LENGTH_MAX = 1024
@@ -230,8 +231,12 @@ cdef class Items:
             (<TransactionBase> owner).check(self.path)
         elif owner is not None:
             owner.writable(self.path, "")
-        data = self.records.get(key)
-        return read(self.stored, key) if data is None else data
+        cdef bytes data = self.records.get(key)
+        if data is None:
+            data = read(self.stored, key)
+            if data and isinstance(owner, TransactionBase) and memchr(<char *> data, OBJECT, len(data)):
+                (<TransactionBase> owner).scope.unread.append(data)
+        return data
 
 
 cdef class TransactionBase:
@@ -246,14 +251,14 @@ cdef class TransactionBase:
     cdef unsigned long thread_id
 
     def __init__(self, definition, dict spaces not None, context, revision=0):
-        is_upgrade = context.is_upgrade
+        versioning = context.versioning
         self.spaces = spaces.copy()
         self.revision = revision
         self.writes = []
         self.definition = definition
         self.context = context
-        self.scope = definition.codec.scope(is_upgrade=is_upgrade)
-        self.is_upgrade = is_upgrade
+        self.scope = definition.codec.scope(versioning)
+        self.is_upgrade = versioning.is_upgrade
         self.is_open = True
         self.drafts, self._loaded = {}, {}
 
@@ -268,14 +273,14 @@ cdef class TransactionBase:
                 for name, value in PyObject_GenericGetDict(draft, NULL).items():
                     if self.is_upgrade or not self.write_loaded(path, name, value, placed):
                         self._write_attribute(path, name, value, placed)
-            self.scope.finish()
+            self.scope.finish(result)
             return result
         finally:
             running.source, self.is_open = None, False
 
     def invoke(self, path, method, arguments):
         """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
-        result = method(self.draft(path), **self.scope.decode(arguments))
+        result = method(self.draft(path), **self.scope.decode_arguments(arguments))
         return result if result is None or type(result) is int else self._as_result(result)
 
     def close(self):

@@ -37,7 +37,9 @@ cdef enum:
     SMALL_TABLE = 1024
     PROBES_PER_KEY_MAX = 100
     RECENT_COUNT = 64
+    SHARD_SIZE = 65536
 
+cdef str UNKNOWN = "__zmqraft_unknown__"
 cdef object new_object = object.__new__
 cdef object missing = object()
 cdef object utc = UTC
@@ -47,7 +49,7 @@ cdef const char *ISO_PATTERN = b"0000-00-00T00:00:00.000000"
 
 
 def pack(value, registry, seen, unknown):
-    """Encode a value. Mutable values are added to ``seen``, and instances in ``unknown`` keep those fields."""
+    """Encode a value. Mutable values are added to ``seen``. ``unknown`` has what instances cannot carry, by id."""
     return write_value(value, plans_of(registry), registry, seen, unknown)
 
 
@@ -62,27 +64,37 @@ def unpack(data, registry, adapt, is_frozen, instances):
 cdef class ScopeBase:
     """The part of `Scope` that runs for every record. The subclass handles errors and other versions of classes."""
 
-    cdef readonly object _codec, _registry
+    cdef readonly object _codec, _registry, _versioning
     cdef readonly dict _seen, _unknown
-    cdef readonly list _reads, _changes
-    cdef public bint _is_upgrade, _has_adapted, _has_volatile
+    cdef readonly list unread, _reads, _changed, _unchanged
+    cdef readonly bint _is_argument
+    cdef public object _mixed
     cdef _Plans plans
 
-    def __init__(self, codec, is_upgrade):
+    def __init__(self, codec, versioning):
         self._codec = codec
         self._registry = codec._registry
         self.plans = plans_of(self._registry)
-        self._is_upgrade = is_upgrade
-        self._seen, self._unknown, self._reads, self._changes = {}, {}, [], []
+        self._versioning = versioning
+        self._seen, self._unknown = {}, {}
+        self.unread, self._reads, self._changed, self._unchanged = [], [], [], []
 
     def decode(self, data):
-        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        """Decode a record. Raises `DecodeError`."""
         try:
-            record = as_bytes(data)
-            self._reads.append(record)
-            return read_value(record, self.plans, self._registry, None, self, False, self._reads)
+            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, self._reads)
         except Exception as error:
             self._raise_decode_error(error)
+
+    def decode_arguments(self, data):
+        """Decode the arguments of a call. Raises `DecodeError` or `SchemaError`."""
+        self._is_argument = True
+        try:
+            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, None)
+        except Exception as error:
+            self._raise_decode_error(error)
+        finally:
+            self._is_argument = False
 
     def encode(self, value, old=None):
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
@@ -97,9 +109,10 @@ cdef class ScopeBase:
             new = write_value(value, self.plans, self._registry, self._seen, self._unknown)
         except Exception as error:
             self._raise_encode_error(error, value)
-        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+        if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
+            self._unchanged.append(value)
             return old
-        self._changes.append((old, value))
+        self._changed.append(value)
         return new
 
     def claim(self, container):
@@ -108,9 +121,15 @@ cdef class ScopeBase:
 
 
 cdef inline bint add_new(dict seen, value) except -1:
-    cdef Py_ssize_t count = len(seen)
     # The low bits of an address are 0, so whole addresses would collide.
-    seen[<size_t> <void *> value >> 4] = value
+    key = <size_t> <void *> value >> 4
+    if len(seen) >= SHARD_SIZE:
+        if key in seen:
+            return False
+        shard = ~<Py_ssize_t> (<size_t> <void *> value >> 22)
+        seen = seen.get(shard) or seen.setdefault(shard, {})
+    cdef Py_ssize_t count = len(seen)
+    seen[key] = value
     return len(seen) != count
 
 
@@ -123,7 +142,7 @@ cdef class _Plan:
     cdef bytes header
     cdef tuple names
     cdef dict members
-    cdef bint is_mutable, is_datetime
+    cdef bint is_mutable, is_datetime, can_carry
     # Whether reading a field is the same as looking it up in the instance's dict.
     cdef bint is_direct
 
@@ -150,6 +169,7 @@ cdef _Plans plans_of(registry):
                 plan.kind, plan.cls, plan.header = kind, kind.cls, kind.header.encode("utf-8", "surrogatepass")
                 plan.names, plan.members = kind.plain_names, dict(kind.members) or None
                 plan.is_mutable, plan.is_datetime = kind.is_mutable, kind.cls is datetime
+                plan.can_carry = kind.can_carry
                 plan.is_direct = plan.names is not None and kind.cls.__getattribute__ is object.__getattribute__
                 for base in kind.cls.__mro__:
                     for name in plan.names or ():
@@ -466,9 +486,13 @@ cdef class _Writer:
         cdef bytes data
         if plan.is_mutable:
             self.claim(value)
-        unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
+        parts = None if plan.names is None else plain_parts(value, plan)
+        if plan.can_carry:
+            unknown = value.__dict__.get(UNKNOWN) if parts is None else None
+        else:
+            unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
         if unknown is not None:
-            header, parts, encoded = unknown.split(depth)
+            header, parts, encoded = unknown.split(plan.kind, value, depth)
             self.head(OBJECT, 1 + len(parts) + len(encoded))
             self.text(header)
             for part in parts:
@@ -476,10 +500,7 @@ cdef class _Writer:
             for data in encoded:
                 self.append(data, len(data))
             return 0
-        parts = None
-        if plan.names is not None:
-            parts = plain_parts(value, plan)
-        elif plan.members is not None:
+        if plan.members is not None:
             name = value._name_
             if plan.members.get(name) is value:
                 self.header(plan, 1)

@@ -90,7 +90,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
     operations: list[messages.Operation] = [
         OpenSession(),
         Commands(session_id, 1, "b", calls),
-        Commands(session_id, 1, None, [(messages.DROP, None, b"Shop"), ("Shop.missing", None, b"")]),
+        Commands(session_id, 1, None, [(messages.DROP, None, b"Shop", b""), ("Shop.missing", None, b"", b"")]),
         Announce("b", START_US, manifest),
         Announce("b", START_US, manifest),
         messages.Queries(calls),
@@ -122,7 +122,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
             return
         for leader in leaders:
             messages.decode_response([Response(*leader.request(operation, ADMIN)).encode()])
-            leader.call(("Shop.missing", None, b""))
+            leader.call(("Shop.missing", None, b"", b""))
             leader.proposals.clear()
         if isinstance(operation, Commands) and operation.number > 2**62:
             # No later batch of this session would run.
@@ -137,9 +137,10 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
 def test_no_response_breaks_the_session(seed: int, fuzz_seconds: float | None) -> None:
     position, refusal = Position(b"id", 1, 2), messages.refusal(DiskFullError("full"))
     opened = Response(Status.OK, bytes(messages.SESSION_ID_SIZE), position).encode()
+    results = (b"\0\1", messages.returned(b"\1", {"A": {"b": b""}}), b"\4later", messages.SKIPPED, refusal)
     responses = [
         opened,
-        *(Response(Status.OK, [each], position).encode() for each in (b"\0\1", b"\3later", b"\4", refusal)),
+        *(Response(Status.OK, [each], position).encode() for each in results),
         Response(Status.REFUSED, refusal).encode(),
         Response(Status.NOT_LEADER, "b").encode(),
         Response(Status.SESSION_EXPIRED).encode(),

@@ -17,6 +17,7 @@ from random import Random
 from typing import Any
 from uuid import UUID
 
+import pydantic
 import pytest
 
 from support import values
@@ -28,8 +29,9 @@ from zmqraft.replicated.store.codec.registry import Registry
 
 #: Other versions of some classes, so that defaults and unknown fields are fuzzed too.
 OTHERS = [make_dataclass("Box", ["content"]), make_dataclass("Model", ["count", ("new", int, 1)])]
+OTHERS += [values.Color, values.Point, values.Pair, pydantic.create_model("OpenModel", other=(int, 0))]
 CODECS = [values.codec_module(build).Codec([values.Owner]) for build in BUILDS]
-OTHER_CODECS = [values.codec_module(build).Codec([values.Owner], OTHERS) for build in BUILDS]
+OTHER_CODECS = [values.codec_module(build).Codec([], OTHERS) for build in BUILDS]
 encode = CODECS[0].encode
 RECORDS = [encode(value) for value in values.examples()]
 MODULUS = sys.hash_info.modulus
@@ -70,12 +72,12 @@ def outcome(codec: Codec, data: bytes) -> object:
         value = scope.decode(data)
     except DecodeError as error:
         with pytest.raises(DecodeError):
-            codec.decode_frozen(data)
+            codec.decode(data, is_frozen=True)
         return str(error)
     json.dumps(inspect(data), allow_nan=False)
     again = scope.encode(value)
     scope.finish()
-    assert codec.encode(codec.decode(again)) == codec.encode(codec.decode_frozen(data))
+    assert codec.encode(codec.decode(again)) == codec.encode(codec.decode(data, is_frozen=True))
     return again
 
 

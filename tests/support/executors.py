@@ -7,7 +7,7 @@ from typing import Any
 
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits
-from zmqraft.replicated.calls import hash_key
+from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.executor import Proposal
@@ -58,8 +58,9 @@ class Leader(InlineLeader):
     def invocation(
         self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any
     ) -> Invocation:
-        codec = self.services.catalog.commands[command.name].definition.codec
-        return command.name, None if key is None else hash_key(key), codec.encode(command.method.bind(args, kwargs))
+        definition = self.services.catalog.commands[command.name].definition
+        callee = Callee.of(command.name, command.method, definition.codec, definition.versions)
+        return callee.invocation(args, kwargs, None if key is None else hash_key(key), 2**30)
 
     def apply(self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any) -> Any:
         codec = self.services.catalog.commands[command.name].definition.codec

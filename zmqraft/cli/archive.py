@@ -29,7 +29,8 @@ from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes, snapshot_header
 from zmqraft.storage.fs.failure import wrap_os_errors
 
-_MAGIC: Final = b"zmqraft backup 1\n"
+_MAGIC: Final = b"zmqraft backup 2\n"
+_OBSOLETE_MAGIC: Final = b"zmqraft backup 1\n"
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
 _READ_SIZE: Final = 1024 * 1024
 _NO_OBJECTS: Final = "the cluster has no replicated objects; to read its log, use zmqraft log read"
@@ -185,7 +186,9 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
         raise click.ClickException(f"{name} is a pipe, but a backup is verified before it is used; save it to a file")
     size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
     file.seek(0)
-    if file.read(len(_MAGIC)) != _MAGIC:
+    if (magic := file.read(len(_MAGIC))) == _OBSOLETE_MAGIC:
+        raise click.ClickException(f"{name} is from an earlier build of zmqraft, in another format; use that build")
+    if magic != _MAGIC:
         raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
     if _digest(file, size) != file.read():
         raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")

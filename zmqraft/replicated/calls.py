@@ -12,23 +12,24 @@ import hashlib
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Final, Protocol, Self, cast
+from typing import Any, Final, NamedTuple, Protocol, Self, cast
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, shown
 from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
-from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, decode_result
+from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, Invocation, decode_result
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.kernel import SIZE_MAX
-from zmqraft.replicated.store.objects import running
+from zmqraft.replicated.store.objects import Method, running
+from zmqraft.replicated.store.schema import describe_caller
 from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.runtime.local_updates import PrivateContext
 
@@ -73,15 +74,33 @@ def hash_key(idempotency_key: str) -> bytes:
     return hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
 
 
-def encode_arguments(codec: Codec, name: str, arguments: dict[str, Any], size_max: int) -> bytes:
-    """Encode the arguments of the method ``name``. Raises TypeError or ValueError."""
-    try:
-        data = codec.encode(arguments)
-    except (TypeError, ValueError) as error:
-        raise (TypeError if isinstance(error, TypeError) else ValueError)(f"arguments of {name}: {error}") from None
-    if len(data) > size_max:
-        raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
-    return data
+class Callee(NamedTuple):
+    """A command or query of one object, as the code of its caller defines it."""
+
+    #: The full name, such as ``App.flags.put``.
+    name: str
+    method: Method
+    codec: Codec
+    #: The result of `describe_caller`.
+    code: bytes
+
+    @classmethod
+    def of(cls, name: str, method: Method, codec: Codec, versions: Mapping[str, int]) -> Callee:
+        """Describe a method. ``versions`` are those of the caller's classes, by path."""
+        return cls(name, method, codec, describe_caller(versions, codec))
+
+    def invocation(self, args: tuple[Any, ...], kwargs: dict[str, Any], key: bytes | None, size_max: int) -> Invocation:
+        """Encode a call with the result of `hash_key`, if any. Raises TypeError or ValueError."""
+        name, method, codec, code = self
+        arguments = method.bind(args, kwargs)
+        try:
+            data = codec.encode(arguments)
+        except (TypeError, ValueError) as error:
+            kind = TypeError if isinstance(error, TypeError) else ValueError
+            raise kind(f"arguments of {name}: {error}") from None
+        if len(data) > size_max:
+            raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
+        return name, key and key + codec.fingerprint(name, data, method.defaults), data, code
 
 
 def check_not_in_command() -> None:
@@ -165,19 +184,19 @@ class CallerBase(ABC):
         except ClosedError as error:
             call.sink.set_exception(error)
 
-    def _request(self, kind: Kind, name: str, arguments: bytes, key: bytes | None = None) -> Awaitable[Any]:
+    def _request(self, kind: Kind, name: str, key: bytes | None, arguments: bytes, code: bytes = b"") -> Awaitable[Any]:
         channel = self._channel
         channel.check()
-        return self._send(Call(kind, name, arguments, key, channel.driver.now() + self._timeout))
+        return self._send(Call(kind, name, arguments, key, channel.driver.now() + self._timeout, code))
 
-    async def _call(self, kind: Kind, name: str, codec: Codec, arguments: dict[str, Any]) -> Any:
+    async def _call(self, kind: Kind, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a command or query."""
         key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
-        data = encode_arguments(codec, name, arguments, size_max)
+        invocation = callee.invocation(args, kwargs, key, size_max)
         if self._tracer is None:
-            return decode_result(codec, await self._request(kind, name, data, key))
-        with self._tracer.start_as_current_span(f"zmqraft {name}"):
-            return decode_result(codec, await self._request(kind, name, data, key))
+            return decode_result(callee.codec, await self._request(kind, *invocation))
+        with self._tracer.start_as_current_span(f"zmqraft {callee.name}"):
+            return decode_result(callee.codec, await self._request(kind, *invocation))
 
 
 class _Waiter:

@@ -17,6 +17,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.calls import (
     TIMEOUT,
+    Callee,
     CallerBase,
     Channel,
     Tracer,
@@ -88,8 +89,8 @@ class ClientBase(CallerBase):
         self._types = value_types(types)
         self._object: str | None = None
         self._codecs: dict[type, Codec] = {}
-        # By class and method: the name of the method, and the codec.
-        self._methods: dict[tuple[type, Method], tuple[str, Codec]] = {}
+        # By the name of the object, its class, and the method.
+        self._methods: dict[tuple[str | None, type, Method], Callee] = {}
         urls = parse_urls(peers, options)
 
         def connect() -> tuple[CallSession, SessionDriver]:
@@ -198,9 +199,14 @@ class ClientBase(CallerBase):
         """
         if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
-        space = f"{self._object or target.__name__}.{attribute}"
-        selection = Selection(space, self._codec_of(target), *key_bounds(prefix, start, stop), False)
+        space, bounds = f"{self._object or target.__name__}.{attribute}", key_bounds(prefix, start, stop)
+        selection = Selection(space, self._codec_of(target), *bounds, False, self._versions_of(target))
         return open_watch(self, selection, revision, timeout)
+
+    def _versions_of(self, owner: type[Any]) -> dict[str, int]:
+        # A recipe may stand for a subclass with a version of its own, as in `zmqraft kv`.
+        is_recipe = owner.__module__.startswith("zmqraft.replicated.")
+        return {} if is_recipe else {self._object or owner.__name__: owner.version}
 
     def _codec_of(self, owner: type[Any]) -> Codec:
         if owner not in self._codecs:
@@ -210,9 +216,10 @@ class ClientBase(CallerBase):
     def _invoke(
         self, kind: Kind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
-        if (known := self._methods.get((owner, method))) is None:
-            known = self._methods[owner, method] = (method.name_in(owner), self._codec_of(owner))
-        return self._call(kind, f"{self._object or owner.__name__}.{known[0]}", known[1], method.bind(args, kwargs))
+        if (callee := self._methods.get(key := (self._object, owner, method))) is None:
+            name = f"{self._object or owner.__name__}.{method.name_in(owner)}"
+            callee = self._methods[key] = Callee.of(name, method, self._codec_of(owner), self._versions_of(owner))
+        return self._call(kind, callee, args, kwargs)
 
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(command, ClassCommand):

@@ -307,7 +307,7 @@ class LeaseKeeper:
         while self._error is None and self.request is not None and not self.request.is_held:
             watch = partial(Watch, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
-                _, (_, revision, changes), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
+                _, (_, revision, changes, _), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
             except RequestTimeoutError:
                 continue
             except ZmqRaftError:

@@ -161,7 +161,7 @@ class LockingBase(CallerBase):
 
     async def _call_locks(self, kind: Kind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()
-        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", codec.encode(arguments)))
+        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", None, codec.encode(arguments)))
 
 
 class Locking(LockingBase, BlockingCaller):

@@ -17,6 +17,7 @@ from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.calls import (
     TIMEOUT,
+    Callee,
     CallerBase,
     check_not_in_command,
     client_arguments,
@@ -30,9 +31,9 @@ from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
-from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
+from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import (
     NAMESPACE_DEFAULT,
@@ -176,8 +177,8 @@ class PeerBase(CallerBase):
         CallerBase.__init__(self, timeout)
         self._node = node
         self._wait = wait
-        # By method and the id of its object, which the view keeps alive: the full name, and the codec.
-        self._commands: dict[tuple[int, Method], tuple[str, Codec]] = {}
+        # By method and the id of its object, which the view keeps alive.
+        self._commands: dict[tuple[int, Method], Callee] = {}
         self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise)
 
     @property
@@ -265,7 +266,8 @@ class PeerBase(CallerBase):
         path = self._path_of(target)
         if not isinstance(getattr(target, attribute, None), Table):
             raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
-        selection = Selection(f"{path}.{attribute}", self._codec_of(target), *key_bounds(prefix, start, stop), True)
+        definition, bounds = self._definition_of(target), key_bounds(prefix, start, stop)
+        selection = Selection(f"{path}.{attribute}", definition.codec, *bounds, True, definition.versions)
         return open_watch(self, selection, revision, timeout)
 
     def _path_of(self, target: object) -> str:
@@ -273,27 +275,27 @@ class PeerBase(CallerBase):
             raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
         return path_of(target)
 
-    def _codec_of(self, target: Replicated) -> Codec:
-        return self._node.catalog.definitions[self._path_of(target).partition(".")[0]].codec
+    def _definition_of(self, target: Replicated) -> Definition:
+        return self._node.catalog.definitions[self._path_of(target).partition(".")[0]]
 
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(command, BoundCommand):
             raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
         check_not_in_command()
-        if (known := self._commands.get(key := (id(command.target), command.method))) is None:
-            codec = self._codec_of(command.target)
-            known = self._commands[key] = (command.name, codec)
-        return self._call(COMMAND, known[0], known[1], command.method.bind(args, kwargs))
+        if (callee := self._commands.get(key := (id(command.target), command.method))) is None:
+            codec, versions = (definition := self._definition_of(command.target)).codec, definition.versions
+            callee = self._commands[key] = Callee.of(command.name, command.method, codec, versions)
+        return self._call(COMMAND, callee, args, kwargs)
 
     async def _drop(self, name: str) -> None:
         if not isinstance(name, str):
             raise TypeError(f"drop() needs the name of an object, such as 'Counter', not a {type(name).__name__}")
-        result = await self._request(COMMAND, DROP, name.encode())
+        result = await self._request(COMMAND, DROP, None, name.encode())
         if not result.startswith(RETURNED):
             raise decode_refusal(result)
 
     async def _refresh(self) -> None:
-        await self._request(QUERY, "", b"")
+        await self._request(QUERY, "", None, b"")
 
     async def _changes(self, target: Replicated) -> AsyncGenerator[int]:
         path, channel, signal, seen = self._path_of(target), self._channel, self._new_signal(), -1
@@ -415,6 +417,7 @@ class Peer(PeerBase, Locking):
         Raises:
             ConfigurationError: An address or the data directory cannot be used, or gevent or eventlet is active.
             StorageError: The stored data cannot be used.
+            SchemaError: The code cannot read the stored data without a migration.
             ClosedError: The peer was already started or closed.
         """
         self._channel.check_process()

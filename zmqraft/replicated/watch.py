@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from zmqraft.client.arguments import deadline_after
@@ -22,6 +23,7 @@ from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
+from zmqraft.replicated.store.schema import check_versions
 from zmqraft.replicated.store.transaction import decode_at
 
 _K = TypeVar("_K")
@@ -70,6 +72,8 @@ class Selection(NamedTuple):
     stop: bytes | None
     #: Whether the table is known to exist in this code, so that a leader without it just has older code.
     is_declared: bool
+    #: The versions of the watcher's code, by path.
+    versions: Mapping[str, int] = {}
 
 
 def key_bounds(prefix: Any, start: Any, stop: Any) -> tuple[bytes, bytes | None]:
@@ -108,7 +112,7 @@ class _Request:
         reply, operation = self.reply, self.operation
         if isinstance(operation, messages.Watch):
             match response.value:
-                case (operation.revision, int(revision), _):
+                case (operation.revision, int(revision), _, _):
                     if response.status is Status.PARTIAL:
                         self.operation = operation._replace(revision=revision, position=response.position)
                         self.reply = reply.successor = _Reply()
@@ -149,6 +153,7 @@ class _Cursor:
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
+        self._defaults: dict[str, Mapping[str, bytes]] = {}
         self._reply: _Reply | None = None
         self._response_count = 0
         self._is_reading = False
@@ -175,35 +180,36 @@ class _Cursor:
             self._is_reading = False
         mod_revision, key, record = self._changes[0]
         # A change that cannot be decoded stays in place, because it must not be skipped.
-        value = None if record is None else decode_at(codec.decode, record, space, key)
+        decode = partial(codec.decode, defaults=self._defaults)
+        value = None if record is None else decode_at(decode, record, space, key)
         self._changes.popleft()
         if self._rest is None and not (self._changes and self._changes[0][0] == mod_revision):
             self.resume_revision = mod_revision
         return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
 
     async def _fetch(self, deadline: float) -> None:
-        space, _, start, stop, _ = self._selection
+        space, _, start, stop, *_ = self._selection
         if self._rest is None:
             is_stream = self._response_count >= _STREAM_AFTER
             watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream)
-            _, (_, self._revision, changes), self._position = await self._send(watch, deadline)
+            _, (_, self._revision, changes, _), self._position = await self._send(watch, deadline)
             self._changes.extend(changes)
             self._response_count += 1
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
             watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False)
-            _, (_, self._revision, changes), position = await self._send(watch, deadline)
+            _, (_, self._revision, changes, _), position = await self._send(watch, deadline)
             # The later changes are fetched again, together with those of the page.
             self._changes.extend(change for change in changes if change[0] <= page.value[0])
             self._position = min(position, page.position)
         else:
-            _, (self._revision, items, self._rest), self._position = page
+            _, (self._revision, items, self._rest, _), self._position = page
             self._changes.extend((self._revision, key, record) for key, record in items)
             self._page = None
 
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
-        space, _, first, stop, is_declared = self._selection
+        space, _, first, stop, is_declared, _ = self._selection
         # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
         page = await self._send(ReadTable(space, start, start if self._is_resuming else stop), deadline)
         if page.value is None:
@@ -229,6 +235,10 @@ class _Cursor:
                         raise self._timeout_error()
             self._reply = reply.successor
             if isinstance(reply.outcome, Response):
+                if reply.outcome.value is not None:
+                    versions, defaults = reply.outcome.value[3]
+                    check_versions(self._selection.versions, versions, "this process")
+                    self._defaults |= defaults
                 return reply.outcome
             if not isinstance(reply.outcome, RequestTimeoutError):
                 raise reply.outcome
@@ -266,6 +276,7 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.RequestTimeoutError`: No change has arrived within the timeout.
     - `~zmqraft.errors.HistoryLostError`: The watch cannot continue without skipping changes.
     - `~zmqraft.errors.CommandError`: The cluster has no such table, or a value cannot be decoded.
+    - `~zmqraft.errors.SchemaError`: The data was upgraded to a higher version than this code has.
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """
 

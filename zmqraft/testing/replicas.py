@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple, ParamSpec, Self, TypeAlias, TypeVar, 
 
 from zmqraft.errors import ClosedError, CommandError
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.calls import encode_arguments, hash_key
+from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import TTL
-from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
 from zmqraft.replicated.node.invoker import Invoker
@@ -158,6 +158,7 @@ class SimulatedPeer:
 
     def _start(self, objects: Objects, limits: ObjectLimits, store: Store, wall_us: int) -> None:
         catalog = catalog_of(objects, self._types)
+        compatibility.check(catalog, store, expects_all_objects=False).verify()
         self._leader = leader = InlineLeader("test", catalog, limits, store, wall_us)
         self._view = View(catalog, lambda: leader.store, leader.wall_seconds)
         self._view.adopt(catalog)
@@ -190,9 +191,10 @@ class SimulatedPeer:
         given: object = command
         if not isinstance(given, BoundCommand) or source_of(given.target) is not self._view:
             raise TypeError(f"apply() needs a @command of one of this peer's objects, not {command!r}")
-        codec = self._leader.services.catalog.definitions[path_of(command.target).partition(".")[0]].codec
-        arguments = encode_arguments(codec, command.name, command.method.bind(args, kwargs), SIZE_MAX)
-        return cast(_R, decode_result(codec, self._leader.call((command.name, self._key, arguments))))
+        definition = self._leader.services.catalog.definitions[path_of(command.target).partition(".")[0]]
+        callee = Callee.of(command.name, command.method, definition.codec, definition.versions)
+        result = self._leader.call(callee.invocation(args, kwargs, self._key, SIZE_MAX))
+        return cast(_R, decode_result(callee.codec, result))
 
     def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> Self:
         """Return a handle with different call options, like `Peer.options`.
@@ -235,7 +237,7 @@ class SimulatedPeer:
     def _call_locks(self, method: str, **arguments: object) -> None:
         self._check()
         codec = self._leader.services.catalog.definitions[LOCKS].codec
-        decode_result(codec, self._leader.call((f"{LOCKS}.{method}", None, codec.encode(arguments))))
+        decode_result(codec, self._leader.call((f"{LOCKS}.{method}", None, codec.encode(arguments), b"")))
 
     def refresh(self) -> None:
         """Do nothing, since the objects are always up to date. For code that expects a `Peer`."""
@@ -277,13 +279,14 @@ class SimulatedPeer:
             The peer to use from now on. All migrations have finished.
 
         Raises:
+            SchemaError: A real peer would refuse to start with the new code. This peer remains usable.
             CommandError: `Replicated.upgrade` or another migration has failed. This peer remains usable.
         """
         self._check()
         other, old = copy.copy(self), self._leader
         other._start(objects, old.services.limits, old.store, old.wall_us)
         new = other._leader
-        if orphans := migration.orphans(new.services.catalog, new.store, expects_all_objects=True):
+        if orphans := compatibility.check(new.services.catalog, new.store, expects_all_objects=True).orphans:
             warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=2)
         self._replacements.append(other)
         return other

@@ -270,7 +270,11 @@ def test_writer_forges_internal_entries(tmp_path: Path) -> None:
         cluster.evaluate("a", "peer.apply(kv.put, 'key', 1, ttl=3600)")
         before = cluster.evaluate("a", "[kv.revision, status()['objects']['versions']]")
         with cluster.peer_client("a") as writer:
-            for data in (entries.MAGIC + msgpack.packb([1, b"", b"", 0, 2**56, 0, 0]), entries.OBSOLETE_MAGIC, b"text"):
+            for data in (
+                entries.MAGIC + msgpack.packb([1, b"", b"", 0, 2**56, 0, 0]),
+                *entries.OBSOLETE_MAGICS,
+                b"text",
+            ):
                 with pytest.raises(RequestError, match="replicated objects"):
                     writer.request_update(None, data)
         with RawClient(cluster.urls["a"], keys=Keys(cluster.keys / "writer")) as writer:

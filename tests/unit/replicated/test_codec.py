@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
-from datetime import datetime, timedelta, tzinfo
+from datetime import date, datetime, timedelta, tzinfo
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID, uuid4
@@ -34,8 +34,8 @@ from support import values
 from support.builds import BUILDS
 from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slotted, codec_module, describe, examples
 from zmqraft import errors
-from zmqraft.errors import CommandError, DecodeError
-from zmqraft.replicated.store.codec import Codec, inspect
+from zmqraft.errors import CommandError, DecodeError, SchemaError
+from zmqraft.replicated.store.codec import Codec, Versioning, inspect
 from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX
 
 READ_ONLY = "is read-only outside a command; change it in a @command"
@@ -61,7 +61,7 @@ def nested(wrap: Callable[[Any], Any], depth: int, value: Any = 1) -> Any:
 def check_round_trip(codec: Codec, value: Any) -> bytes:
     data = codec.encode(value)
     assert data[0] != 0xC1
-    frozen, scope = codec.decode_frozen(data), codec.scope()
+    frozen, scope = codec.decode(data, is_frozen=True), codec.scope()
     assert describe(codec.decode(data)) == describe(frozen) == describe(value)
     assert codec.encode(frozen) == data
     assert scope.encode(scope.decode(data), data) is data
@@ -300,19 +300,38 @@ def test_finds_classes_through_annotations(monkeypatch: pytest.MonkeyPatch, hint
         fields = Codec(
             [type("Derived", (owner_in_module(monkeypatch, body, lib=values),), {"__module__": "app"})]
         ).fields
-        assert (fields["Point"], fields["Color"]) == (("x", "y"), ("RED", "GREEN"))
+        assert (fields["Point"], fields["=Color"]) == (("x", "y"), ("RED", "GREEN"))
 
 
-def test_precedence_of_classes_with_one_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    one, two, three = (make_dataclass("Item", [name]) for name in "abc")
-    annotated = owner_in_module(monkeypatch, {"__annotations__": {"item": two}}, Item=one)
-    assert Codec([annotated]).fields == {"Item": ("b",)}
-    assert Codec([annotated], [three]).fields == {"Item": ("c",)}
-    tied = Codec([owner_in_module(monkeypatch, {}, One=one, Two=two)])
+def test_no_class_takes_over_the_name_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = (make_dataclass("Item", [name]) for name in "ab")
+    for body, listed in (({"__annotations__": {"item": two}}, []), ({}, [two])):
+        with pytest.raises(TypeError, match=r"several classes are named Item.*__zmqraft_name__"):
+            Codec([owner_in_module(monkeypatch, body, Item=one)], listed)
+    # A module may import such classes without ever storing them.
+    tied = Codec([owner := owner_in_module(monkeypatch, {}, One=one, Two=two)])
     with pytest.raises(TypeError, match="several classes are named Item"):
         tied.encode(one(1))
     with pytest.raises(DecodeError, match="several classes are named Item"):
-        tied.decode(Codec([], [one]).encode(one(1)))
+        tied.decode(record := Codec([], [one]).encode(one(1)))
+    two.__zmqraft_name__ = "other.Item"
+    codec = Codec([owner])
+    assert (codec.decode(record), codec.decode(codec.encode(two(2)))) == (one(1), two(2))
+
+
+def test_nested_classes_are_stored_with_the_name_of_the_outer_one() -> None:
+    class Order:
+        class Status(enum.Enum):
+            OPEN = 1
+
+    class Refund:
+        class Status(enum.Enum):
+            OPEN = 1
+
+    record = Codec([], [Order.Status]).encode(Order.Status.OPEN)
+    assert Codec([], [Refund.Status, Order.Status]).decode(record) is Order.Status.OPEN
+    with pytest.raises(DecodeError, match=r"the class 'Order\.Status' is unknown"):
+        Codec([], [Refund.Status]).decode(record)
 
 
 def test_own_classes_do_not_clash_with_those_of_the_application() -> None:
@@ -369,7 +388,7 @@ def test_reading_another_version_writes_nothing(module: Any, kind: str) -> None:
         scope.finish()
     assert versions.old.decode(versions.record) == [versions.Old(user="ada")]
     with pytest.raises(TypeError, match=READ_ONLY):
-        versions.new.decode_frozen(older)[0].color.append(1)
+        versions.new.decode(older, is_frozen=True)[0].color.append(1)
     scope = versions.new.scope()
     holds = scope.decode(older)
     holds[0].color.append(1)
@@ -409,8 +428,10 @@ def test_refuses_to_replace_instance_with_unknown_fields(module: Any, kind: str,
     versions = Versions(module, kind)
     scope, replacement = versions.old.scope(), versions.Old(user="bob")
     scope.decode(versions.record)
-    scope.encode([scope.decode(versions.old.encode(replacement)) if is_argument else replacement], versions.record)
-    with pytest.raises(ValueError, match="would drop the stored field 'color' of a Hold"):
+    scope.encode(
+        [scope.decode_arguments(versions.old.encode(replacement)) if is_argument else replacement], versions.record
+    )
+    with pytest.raises(SchemaError, match="would drop the stored field 'color' of a Hold"):
         scope.finish()
 
 
@@ -427,14 +448,17 @@ def test_may_delete_instance_with_unknown_fields(module: Any) -> None:
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
 def test_volatile_default_is_fixed_by_the_first_command(module: Any, kind: str) -> None:
     inner = make_dataclass("Inner", [("id", UUID, field(default_factory=uuid4))])
-    old, new = make_class(kind), make_class(kind, id=uuid4, slow=lambda: 1, inner=inner, tags=set, model=Model)
+    old = make_class(kind)
+    new = make_class(kind, id=uuid4, day=lambda: date.today(), inner=inner, tags=set, fixed=lambda: [1], model=Model)
     codec, record = module.Codec([], [new, inner, Model]), Codec([], [old]).encode(old())
-    assert codec.volatile_fields["Hold"] == {"id", "slow", "inner", "model"}
+    assert codec.shapes["Hold"].volatile_names == {"id", "day", "inner"}
+    with pytest.raises(DecodeError, match="no value for its new field id until a leader"):
+        codec.decode(record)
     scope = codec.scope()
     hold = scope.decode(record)
     assert codec.decode(scope.encode(hold, record)) == hold
     # Two calls of a coarse clock may return the same value.
-    coarse = module.Codec([], [make_class(kind, day=lambda: 1)]).scope()
+    coarse = module.Codec([], [make_class(kind, day=lambda: date.today())]).scope()
     assert coarse.encode(coarse.decode(record), record) != record
 
 
@@ -446,7 +470,7 @@ def test_defaults_may_depend_on_other_fields(module: Any) -> None:
         attrs.make_class("Hold", {"user": attrs.field(), "loud": attrs.field(default=factory)}),
         make_class("model", "user", loud=lambda fields: fields["user"].upper()),
     ):
-        assert module.Codec([], [cls]).decode(record).loud == "ADA"
+        assert module.Codec([], [cls]).scope().decode(record).loud == "ADA"
 
 
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
@@ -455,7 +479,7 @@ def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
     codec = module.Codec([], [renamed])
     with pytest.raises(DecodeError, match="has no field owner; give it a default, or set it in upgrade"):
         codec.scope().decode(versions.record)
-    scope = codec.scope(is_upgrade=True)
+    scope = codec.scope(Versioning(is_upgrade=True))
     with pytest.raises(ValueError, match=r"\[0\]: Hold.owner is not set"):
         scope.encode(scope.decode(versions.record))
     (hold,) = scope.decode(versions.record)
@@ -470,7 +494,7 @@ def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
 @pytest.mark.parametrize("is_upgrade", [False, True])
 def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is_upgrade: bool) -> None:
     versions = Versions(module, kind)
-    scope = versions.old.scope(is_upgrade=is_upgrade)
+    scope = versions.old.scope(Versioning(is_upgrade=is_upgrade))
     (read,), (passed,) = scope.decode(versions.record), scope.decode(versions.record)
     module.unknown_fields(passed)
     record = scope.encode([read, passed], versions.record)
@@ -481,10 +505,10 @@ def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is
 @pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
 def test_upgrade_replaces_instance_only_after_unknown_fields(module: Any, kind: str) -> None:
     versions = Versions(module, kind)
-    scope = versions.old.scope(is_upgrade=True)
+    scope = versions.old.scope(Versioning(is_upgrade=True))
     (hold,) = scope.decode(versions.record)
     scope.encode([versions.Old(user="bob")], versions.record)
-    with pytest.raises(ValueError, match=r"would drop the stored field 'color' of a Hold.*unknown_fields\(\)"):
+    with pytest.raises(SchemaError, match=r"would drop the stored field 'color' of a Hold.*unknown_fields\(\)"):
         scope.finish()
     module.unknown_fields(hold)
     scope.finish()
@@ -492,7 +516,7 @@ def test_upgrade_replaces_instance_only_after_unknown_fields(module: Any, kind: 
 
 def test_upgrade_writes_defaults(module: Any) -> None:
     versions = Versions(module, "dataclass")
-    scope, record = versions.new.scope(is_upgrade=True), versions.old.encode(versions.Old("ada"))
+    scope, record = versions.new.scope(Versioning(is_upgrade=True)), versions.old.encode(versions.Old("ada"))
     assert scope.encode(scope.decode(record), record) == versions.new.encode(versions.New("ada"))
 
 
@@ -504,6 +528,42 @@ def test_enums_are_stored_by_name(module: Any) -> None:
         reader.decode(writer.encode(old.C))
     with pytest.raises(DecodeError, match="the class 'Mode' is unknown"):
         module.Codec([]).decode(writer.encode(old.A))
+
+
+@pytest.mark.parametrize("base", [enum.Flag, enum.IntFlag])
+def test_flag_does_not_grow_with_its_alias(module: Any, base: Any) -> None:
+    old = base("Perm", {"NONE": 0, "READ": 1, "WRITE": 2, "ALL": 3})
+    new = base("Perm", {"READ": 4, "NONE": 4, "WRITE": 2, "DELETE": 1, "ALL": 7})
+    record = module.Codec([], [old]).encode([old.ALL, old.NONE])
+    assert module.Codec([], [new]).decode(record) == [new.READ | new.WRITE, new(0)]
+
+
+def test_extra_of_a_model_becomes_its_field(module: Any) -> None:
+    old = pydantic.create_model("Hold", __config__={"extra": "allow"})
+    record = module.Codec([], [old]).encode(old(color="red"))
+    for kind in ("model", "dataclass"):
+        assert module.Codec([], [make_class(kind, color="none")]).decode(record).color == "red"
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "model"])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_unknown_fields_travel_with_copies(module: Any, kind: str, is_frozen: bool) -> None:
+    versions = Versions(module, kind)
+    (hold,) = versions.old.decode(versions.record, is_frozen=is_frozen)
+    assert hold == versions.Old(user="ada")
+    assert fastapi.encoders.jsonable_encoder(hold) == {"user": "ada"}
+    assert module.unknown_fields(hold) == {"color": "Color.RED"}
+    for duplicate in (copy.copy(hold), copy.deepcopy(hold)):
+        duplicate.user = "bob"
+        assert versions.new.decode(versions.old.encode(duplicate)) == versions.New(user="bob", color=Color.RED)
+
+
+def test_scope_finds_alias_among_many_values(codec: Codec) -> None:
+    scope, lists = codec.scope(), [[] for _ in range(70_000)]
+    scope.encode(lists)
+    for alias in (lists[0], lists[-1]):
+        with pytest.raises(ValueError, match="in two places"):
+            scope.encode(alias)
 
 
 def test_keys_that_differ_only_in_unknown_fields_are_not_merged(module: Any, codec: Codec) -> None:
@@ -523,7 +583,7 @@ INSTANCES = [Box([1]), Slotted([1]), Crate([1]), Model(content=[1]), OpenModel(c
 @pytest.mark.parametrize("value", CONTAINERS, ids=repr)
 def test_no_method_modifies_a_frozen_container(codec: Codec, value: Any) -> None:
     data = codec.encode(value)
-    frozen = codec.decode_frozen(data)
+    frozen = codec.decode(data, is_frozen=True)
     for name in set(dir(value)) - {"__init__", "__class__"}:
         for args in ((), (1,), (7,), ([1, 7],), ({1},), ({7: 7},), (0, 7)):
             mutable = codec.decode(data)
@@ -542,12 +602,12 @@ def test_no_method_modifies_a_frozen_container(codec: Codec, value: Any) -> None
 
 def test_frozen_defaultdict_returns_a_frozen_default(codec: Codec) -> None:
     with pytest.raises(TypeError, match=READ_ONLY):
-        codec.decode_frozen(codec.encode(defaultdict(list)))["a"].append(1)
+        codec.decode(codec.encode(defaultdict(list)), is_frozen=True)["a"].append(1)
 
 
 @pytest.mark.parametrize("value", INSTANCES, ids=repr)
 def test_frozen_instance_refuses_changes(codec: Codec, value: Any) -> None:
-    frozen = codec.decode_frozen(codec.encode(value))
+    frozen = codec.decode(codec.encode(value), is_frozen=True)
     for change in (lambda: setattr(frozen, "content", 1), lambda: delattr(frozen, "content"), frozen.content.clear):
         with pytest.raises(TypeError, match=READ_ONLY):
             change()
@@ -555,7 +615,7 @@ def test_frozen_instance_refuses_changes(codec: Codec, value: Any) -> None:
 
 @pytest.mark.parametrize("value", CONTAINERS + INSTANCES, ids=repr)
 def test_frozen_value_looks_like_the_original_and_copies_are_mutable(codec: Codec, value: Any) -> None:
-    frozen = codec.decode_frozen(codec.encode(value))
+    frozen = codec.decode(codec.encode(value), is_frozen=True)
     assert (frozen, value, repr(frozen)) == (value, frozen, repr(value))
     assert isinstance(frozen, type(value))
     shallow = [copy.copy(frozen), *([frozen.copy()] if value in CONTAINERS else [])]
@@ -568,7 +628,7 @@ def test_frozen_value_looks_like_the_original_and_copies_are_mutable(codec: Code
 
 @pytest.mark.parametrize("value", INSTANCES, ids=repr)
 def test_frozen_instances_work_with_their_libraries(codec: Codec, value: Any) -> None:
-    frozen = codec.decode_frozen(codec.encode(value))
+    frozen = codec.decode(codec.encode(value), is_frozen=True)
     if isinstance(value, Crate):
         assert attrs.asdict(frozen) == attrs.asdict(value)
         changed = attrs.evolve(frozen, content=2)
@@ -593,7 +653,7 @@ def test_freezing_does_not_trigger_subclass_hooks(module: Any) -> None:
             raise AssertionError
 
     codec = module.Codec([], [Final])
-    assert codec.decode_frozen(codec.encode(Final())) == Final()
+    assert codec.decode(codec.encode(Final()), is_frozen=True) == Final()
 
 
 # --- exceptions -------------------------------------------------------------------------------------------------------

@@ -316,7 +316,7 @@ def test_timer_outlives_code_without_its_command(caplog: pytest.LogCaptureFixtur
 def test_drop_removes_data_and_timers_of_unused_object() -> None:
     leader = Leader({"old": (old := Account()), "older": Account()})
     leader.apply(old.schedule, [1])
-    drop = (DROP, None, b"old")
+    drop = (DROP, None, b"old", b"")
     assert "the code of a still has it" in str(decode_refusal(leader.call(drop)))
     leader = Leader({"older": Account()}, leader.store)
     _, (refused,) = leader.request(Commands(leader.request(OpenSession(), WRITER)[1], 1, None, [drop]), WRITER)

@@ -93,7 +93,7 @@ class Cluster:
 
     def call(self, caller: Caller, method: str, **arguments: Any) -> Any:
         _, session_id = self.leader.request(OpenSession(), caller)
-        calls = [(f"{LOCKS}.{method}", None, locks_codec().encode(arguments))]
+        calls = [(f"{LOCKS}.{method}", None, locks_codec().encode(arguments), b"")]
         _, (result,) = self.leader.request(Commands(session_id, 1, None, [*calls]), caller)
         return decode_result(locks_codec(), result)
 

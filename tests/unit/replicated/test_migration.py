@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
-from zmqraft.errors import CommandError
+from zmqraft.errors import CommandError, SchemaError
 from zmqraft.replicated import Queue, Table, unknown_fields
 from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import manifests, migration
+from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.executor import Proposal, Request
 from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession
 from zmqraft.replicated.store import timers
@@ -44,7 +44,7 @@ def hold(*fields: Any) -> type:
 
 
 def orphans(objects: Any, store: Store, *types: type) -> list[str]:
-    return migration.orphans(catalog_of(objects, types), store, expects_all_objects=True)
+    return compatibility.check(catalog_of(objects, types), store, expects_all_objects=True).orphans
 
 
 # --- without an upgrade -----------------------------------------------------------------------------------------------
@@ -189,7 +189,7 @@ def test_old_code_never_drops_new_field() -> None:
         self.seats[2] = self.seats.pop(1) if in_place else replace(self.seats.pop(1))
 
     leader = Leader(code := app(run=run, seats=Table()), stored(new, seats=Table({1: new("ada", True)})), types=[old])
-    with pytest.raises(ValueError, match="would drop the stored field 'paid'"):
+    with pytest.raises(SchemaError, match="would drop the stored field 'paid'"):
         leader.apply(code.run, False)
     leader.apply(code.run, True)
     view_of(code := app(seats=Table()), leader.store, [new])
@@ -274,12 +274,12 @@ def test_forgotten_rename_keeps_field_and_reports_it() -> None:
     assert orphans(app(4, seats=Table(), found={}), store, new) == []
 
 
-def test_reports_classes_and_members_that_upgrade_has_left() -> None:
+def test_reports_stored_classes_and_members_that_code_lacks() -> None:
     gone, unused = make_dataclass("Gone", []), make_dataclass("Go", [])
     old: Any = enum.Enum("Color", "RED DARK_RED")  # type: ignore[misc]
     new: Any = enum.Enum("Color", "BLUE")  # type: ignore[misc]
-    store = Leader(app(2, data=[]), stored(gone, unused, old, data=[gone(), old.DARK_RED]), types=[new]).store
-    assert sorted(orphans(app(2, data=[]), store, new)) == ["class Gone in App", "field Color.DARK_RED in App"]
+    store = stored(gone, unused, old, data=[gone(), old.DARK_RED])
+    assert sorted(orphans(app(data=[]), store, new)) == ["class Gone in App", "field Color.DARK_RED in App"]
 
 
 def test_upgrade_changes_kinds_of_attributes() -> None:
@@ -304,8 +304,9 @@ def test_nested_object_is_upgraded_first() -> None:
     ("upgrade", "message"),
     [
         (lambda self, _: self.seats.clear() or 1 / 0, "ZeroDivisionError"),
-        (lambda self, _: self.seats.update({2: bytes(2000)}), "raise ObjectLimits.upgrade_size"),
+        (lambda self, _: self.seats.update({1: bytes(2000)}), "raise ObjectLimits.upgrade_size"),
         (lambda self, _: self.seats[1], r"App\.seats\[1\].*owner"),
+        (lambda self, _: None, r"would leave data that this code cannot read.*App\.seats\[1\].*owner"),
     ],
 )
 def test_failed_upgrade_changes_nothing_and_allows_rollback(upgrade: Callable[..., Any], message: str) -> None:
@@ -349,12 +350,13 @@ def test_old_code_cannot_write_upgraded_data() -> None:
     assert leader.proposals[-1].successor == "b"
 
 
-def test_old_code_does_not_invent_attribute_that_upgrade_has_removed() -> None:
-    store = Leader(app(2, lambda self, _: delattr(self, "seats"), kept=0), stored(seats=Table({1: 2}), kept=1)).store
-    view_of(old := app(seats=Table(), kept=0), store)
-    with pytest.raises(AttributeError, match=r"App\.seats .* version 2.* deploy"):
-        _ = old.seats
-    assert vars(old) == {"kept": 1}
+def test_old_code_cannot_read_upgraded_data() -> None:
+    store = Leader(app(2, lambda self, _: setattr(self, "price", 1200), price=0), stored(price=12)).store
+    view_of(old := app(price=0), store)
+    for read in (lambda: old.price, lambda: vars(old), lambda: getattr(old, "other", None)):
+        with pytest.raises(SchemaError, match="App was upgraded to version 2, but this process has version 1"):
+            read()
+    assert old.version == 2
 
 
 # --- handing over -----------------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ class Call:
     __slots__ = (
         "arguments",
         "awaits_replica",
+        "code",
         "deadline",
         "is_urgent",
         "key",
@@ -56,11 +57,15 @@ class Call:
     sink: Sink
     operation: Callable[[], Operation]
 
-    def __init__(self, kind: Kind, name: str, arguments: bytes, key: bytes | None, deadline: float) -> None:
+    def __init__(
+        self, kind: Kind, name: str, arguments: bytes, key: bytes | None, deadline: float, code: bytes = b""
+    ) -> None:
         self.kind = kind
         self.name = name
         self.arguments = arguments
         self.key = key
+        #: The caller's code, as `describe_caller` returns it.
+        self.code = code
         self.deadline = deadline
         #: Whether the call only completes once local reads include it; see `CallSession.applied`.
         self.awaits_replica = True

@@ -11,7 +11,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError, shown
+from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError, SchemaError, shown
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
@@ -42,6 +42,7 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
+from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
@@ -85,6 +86,8 @@ class Services:
     wall_seconds: Callable[[], float]
     #: The size limit of a log entry, in bytes.
     entry_size_max: int
+    #: Raises SchemaError if the code must not start on a state.
+    verify: Callable[[Store], None] = lambda _: None
 
 
 @dataclass(slots=True, eq=False)
@@ -121,6 +124,12 @@ def missing_method(services: Services, name: str, kind: str) -> str:
     root = name.partition(".")[0]
     lacking = f"{kind} {shown(name)}" if root in services.catalog.definitions else f"object {shown(root)}"
     return f"the code of the leader, {services.peer_id}, has no {lacking}"
+
+
+def outdated_leader(services: Services, name: str) -> str:
+    """Explain that the leader's code must not run a command or query."""
+    root = name.partition(".")[0]
+    return f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
 
 
 def _fire(timer_id: int, transaction: Transaction, *args: Any) -> Any:
@@ -175,8 +184,9 @@ class Executor:
         self._sweep_at = self._tick_at = -math.inf
 
     def steps(self) -> Steps[None]:
-        """Run forever."""
+        """Run forever. Raises SchemaError before code that does not fit the data has written anything."""
         services = self._services
+        services.verify(self._store)
         while True:
             now = services.now()
             # Set first, so that the other thread either sees the flag or has already reported its commit.
@@ -231,9 +241,9 @@ class Executor:
     def _space(self, name: str) -> Space:
         return self._spaces.get(name, EMPTY)
 
-    def _context(self, caller: Caller, *, is_upgrade: bool = False) -> Context:
+    def _context(self, caller: Caller, versioning: Versioning) -> Context:
         times, is_admin = (self._time_us, self._uptime_us), caller.role >= KeyRole.ADMIN
-        return Context(*times, caller.key, caller.name, is_admin, is_upgrade)
+        return Context(*times, caller.key, caller.name, is_admin, versioning)
 
     def _commit(self, writes: WriteSet, record: bytes | None) -> None:
         self._spaces, self._revision = writes.spaces, writes.revision or self._revision
@@ -291,26 +301,27 @@ class Executor:
         results: list[bytes] = []
         now = self._services.now
         deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
-        for (name, key), group in groupby(batch.calls, itemgetter(0, 1)):
-            calls = [arguments for _, _, arguments in group]
+        for (name, key, code), group in groupby(batch.calls, itemgetter(0, 1, 3)):
+            calls = [call[2] for call in group]
             while calls:
                 if results and (self._size >= capacity or now() >= deadline):
                     return results + [SKIPPED] * (len(batch.calls) - len(results))
                 if len(calls) > 1 and key is None and name in self._ready:
-                    new = yield from self._run_series(name, calls, caller, deadline, capacity - self._size)
+                    new = yield from self._run_series(name, calls, caller, code, deadline, capacity - self._size)
                 else:
-                    new = [(yield from self._call(name, key, calls[0], caller))]
+                    new = [(yield from self._call(name, key, calls[0], caller, code))]
                 results += new
                 capacity -= sum(map(len, new))
                 del calls[: len(new)]
         return results
 
     def _run_series(
-        self, name: str, calls: list[bytes], caller: Caller, deadline: float, size_max: int
+        self, name: str, calls: list[bytes], caller: Caller, code: bytes, deadline: float, size_max: int
     ) -> Steps[list[bytes]]:
         """Run at least the first of several calls of a command, and return their results."""
         target = self._ready[name]
-        first = Transaction(target.definition, self._spaces, self._context(caller), self._revision + 1)
+        if isinstance(first := self._begin(target, caller, code), Outcome):
+            return [first.result]
         outcomes, last = yield from self._services.invoker.transact_series(
             name, target, first, tuple(calls), deadline, size_max
         )
@@ -321,30 +332,41 @@ class Executor:
         self._size += sum(map(len, records))
         return [outcome.result for outcome in outcomes]
 
-    def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller) -> Steps[bytes]:
+    def _begin(self, target: Target, caller: Caller, code: bytes) -> Transaction | Outcome:
+        """Return a new transaction, or the refusal of a caller whose ``code`` is older than the data."""
+        try:
+            context = self._context(caller, target.definition.versioning(self._spaces, code))
+        except SchemaError as error:
+            return Outcome(refusal(error), str(error))
+        return Transaction(target.definition, self._spaces, context, self._revision + 1)
+
+    def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes) -> Steps[bytes]:
         if key is not None:
             try:
-                result = sessions.recall(self._space(sessions.KEYS), key, name, arguments, self._services.limits)
+                result = sessions.recall(self._spaces, key, name, self._services.limits)
             except IdempotencyKeyError as error:
                 return refusal(error)
             if result is not None:
                 return result
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
-        outcome = yield from self._run_command(name, arguments, caller, None)
+        outcome = yield from self._run_command(name, arguments, caller, None, code)
         if key is not None and outcome.error is None:
             writes = WriteSet(self._spaces)
-            sessions.remember(writes, key, name, arguments, outcome.result, self._time_us)
+            sessions.remember(writes, key, outcome.result, self._time_us)
             self._keep(writes)
         return outcome.result
 
-    def _run_command(self, name: str, arguments: bytes, caller: Caller, timer_id: int | None) -> Steps[Outcome]:
+    def _run_command(
+        self, name: str, arguments: bytes, caller: Caller, timer_id: int | None, code: bytes = b""
+    ) -> Steps[Outcome]:
         services = self._services
         target = services.catalog.commands.get(name)
         if name not in self._ready and (obstacle := self._obstacle(name, target)) is not None:
             return obstacle
         assert target is not None
-        transaction = Transaction(target.definition, self._spaces, self._context(caller), self._revision + 1)
+        if isinstance(transaction := self._begin(target, caller, code), Outcome):
+            return transaction
         function = Transaction.invoke if timer_id is None else partial(_fire, timer_id)
         args = (target.path, target.function, arguments)
         is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
@@ -362,7 +384,7 @@ class Executor:
         if target is None:
             reason = missing_method(services, name, "command")
         elif self._ages[root] is Age.OLDER:
-            reason = f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
+            reason = outdated_leader(services, name)
         elif root in self._migrations and self._migrations[root][1].is_blocking:
             return Outcome(POSTPONED + (reason := f"{root} is being migrated").encode(), reason)
         elif self._ages[root] is Age.SAME:
@@ -379,7 +401,8 @@ class Executor:
             is_temporary = True
         if is_temporary:
             return Outcome(POSTPONED + reason.encode(), reason)
-        return Outcome(refusal(CommandError(f"the call was not run: {reason}")), reason)
+        error_class = SchemaError if self._ages.get(root) is Age.OLDER else CommandError
+        return Outcome(refusal(error_class(f"the call was not run: {reason}")), reason)
 
     def _drop(self, name: str, caller: Caller) -> bytes:
         if caller.role < KeyRole.ADMIN:
@@ -441,9 +464,12 @@ class Executor:
                 self.failure_summaries.pop(name, None)
                 self._advance(name, migration.migrate(definitions[name], lambda: self._spaces, members))
         for name, (steps, step) in sorted(self._migrations.items()):
-            context = self._context(_CLUSTER, is_upgrade=step.is_upgrade)
+            versioning = replace(definitions[name].versioning(self._spaces), is_upgrade=step.is_upgrade)
+            context = self._context(_CLUSTER, versioning)
             transaction = Transaction(definitions[name], self._spaces, context, self._revision + 1)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
+            # The thread of an aborted upgrade may never get to this.
+            migration.resume_collector(transaction)
             if outcome.error is None:
                 self._commit(transaction, outcome.record)
             else:

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from zmqraft.errors import CommandError, DecodeError, shown
 from zmqraft.replicated.node.limits import ObjectLimits
-from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal
+from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
 from zmqraft.replicated.store.catalog import Target
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.collections import as_result
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running
@@ -173,10 +173,10 @@ class Invoker:
             ending = Outcome(refusal(CommandError(message)), message)
         return self._account(name, ending, seconds, "upgrade_timeout" if is_bulk else "command_timeout")
 
-    def query(self, name: str, target: Target, view: View, arguments: bytes) -> Steps[Outcome]:
-        """Run a query."""
+    def query(self, name: str, target: Target, view: View, arguments: bytes, code: bytes) -> Steps[Outcome]:
+        """Run a query. ``code`` describes the caller."""
         started_at = self._now()
-        ending = yield Job(partial(self._run_query, name, target, view, arguments), self._limits.command_timeout)
+        ending = yield Job(partial(self._run_query, name, target, view, arguments, code), self._limits.command_timeout)
         return self._account(name, ending, self._now() - started_at, "command_timeout")
 
     def _run_transaction(
@@ -184,7 +184,7 @@ class Invoker:
     ) -> Outcome:
         codec, size_max = transaction.definition.codec, self._limits.upgrade_size if is_bulk else SIZE_MAX
         try:
-            result = _encode_result(codec, name, transaction.run(function, args))
+            result = _encode_result(transaction.scope, name, transaction.run(function, args))
             if not transaction.writes:
                 return Outcome(result)
             record = transaction.pack(name)
@@ -195,12 +195,14 @@ class Invoker:
             return self._failure(name, codec, error)
         return Outcome(result, None, record)
 
-    def _run_query(self, name: str, target: Target, view: View, arguments: bytes) -> Outcome:
+    def _run_query(self, name: str, target: Target, view: View, arguments: bytes, code: bytes) -> Outcome:
         definition, path, function = target
         codec, running.source = definition.codec, view
         try:
-            value = as_result(function(view.instance(path), **codec.decode(arguments)))
-            return Outcome(_encode_result(codec, name, value))
+            with view.querying() as pin:
+                reader = view.reader(path, pin.store.spaces, code)
+                value = as_result(function(view.instance(path), **reader.scope.decode_arguments(arguments)))
+            return Outcome(_encode_result(reader.scope, name, value))
         except BaseException as error:
             return self._failure(name, codec, error)
         finally:
@@ -291,11 +293,11 @@ def _is_deliberate(trace: TracebackType | None) -> bool:
     return not is_library and trace.tb_frame.f_code.co_code.startswith(_RAISE, trace.tb_lasti)
 
 
-def _encode_result(codec: Codec, name: str, value: object) -> bytes:
+def _encode_result(scope: Scope, name: str, value: object) -> bytes:
     try:
-        data = codec.encode(value)
+        data, defaults = scope.encode_result(value)
     except (TypeError, ValueError) as error:
         raise (TypeError if isinstance(error, TypeError) else ValueError)(f"the result of {name}: {error}") from None
     if len(data) > SIZE_MAX:
         raise CommandError(f"the result of {name} has {len(data)} bytes, but the limit is {SIZE_MAX}")
-    return RETURNED + data
+    return returned(data, defaults) if defaults else RETURNED + data

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from zmqraft.errors import CommandError, DiskFullError
+from zmqraft.errors import CommandError, DiskFullError, SchemaError
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method
+from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method, outdated_leader
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
     POSTPONED,
@@ -39,7 +39,7 @@ from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.view import FixedView
+from zmqraft.replicated.store.view import View
 from zmqraft.server.engine.exclusive import ExclusiveHandle
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
@@ -319,7 +319,7 @@ class Leader:
             yield math.inf
 
     def _query(self, request: Request, queries: Queries) -> None:
-        if any(name for name, _, _ in queries.calls):
+        if any(name for name, *_ in queries.calls):
             self._in_background(request, self._run_queries(queries, self._state, request.expires_at))
         else:
             self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
@@ -328,29 +328,31 @@ class Leader:
         services, results, size = self._services, list[bytes](), 0
         if services.now() > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
-        view = FixedView(services.catalog, state.store, services.wall_seconds)
+        view = View(services.catalog, lambda: state.store, services.wall_seconds)
         deadline = services.now() + _SLICE_SECONDS
-        for name, _, arguments in queries.calls:
+        for name, _, arguments, code in queries.calls:
             if not name:
                 result = RETURNED
             elif results and (size >= BATCH_SIZE or services.now() >= deadline):
                 result = SKIPPED
             elif (target := services.catalog.queries.get(name)) is None:
-                result = self._missing_query(name, state)
+                result = self._hand_over_query(name, state, CommandError(missing_method(services, name, "query")))
+            elif target.definition.is_outdated(state.store.spaces):
+                result = self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))
             else:
-                result = (yield from services.invoker.query(name, target, view, arguments)).result
+                result = (yield from services.invoker.query(name, target, view, arguments, code)).result
             results.append(result)
             size += len(result)
         return Response(Status.OK, results, state.position)
 
-    def _missing_query(self, name: str, state: State) -> bytes:
-        services, reason = self._services, missing_method(self._services, name, "query")
+    def _hand_over_query(self, name: str, state: State, error: CommandError) -> bytes:
+        services = self._services
         find_successor, now = partial(manifests.successor, state.store.spaces, name, services.peer_id), services.now()
         if (successor := find_successor(self._clock.candidates(self._members, now))) is not None:
             self._peer.call_soon(partial(self._transfer_leadership, successor))
         elif find_successor(self._clock.awaited(self._members, now)) is None:
-            return refusal(CommandError(reason))
-        return POSTPONED + reason.encode()
+            return refusal(error)
+        return POSTPONED + str(error).encode()
 
     def _send_state(self, request: Request, operation: ReadState) -> None:
         def on_last() -> None:

@@ -15,7 +15,7 @@ from zmqraft.api import LogBase, SnapshotBase
 from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import manifests, migration, sessions
+from zmqraft.replicated.node import compatibility, manifests, migration, sessions
 from zmqraft.replicated.node.executor import Request, Services
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
@@ -36,7 +36,7 @@ from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wai
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader
+from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
 
@@ -94,6 +94,8 @@ class Member(ExclusiveStateMachine):
         self.delivered_index = 0
         #: The stored names that this code lacks, for the status.
         self.orphans: list[str] = []
+        #: Whether the code has passed the check at startup. Later data cannot stop a process that is serving.
+        self.is_verified = False
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
         self.peer: ExclusiveHandle | None = None
@@ -134,6 +136,14 @@ class Member(ExclusiveStateMachine):
 
         self._peer.call_soon(dispatch, iterate=False)
 
+    def fail(self, error: BaseException) -> None:
+        """Stop the peer. Thread-safe."""
+
+        def stop_peer() -> None:
+            raise error
+
+        self._peer.call_soon(stop_peer)
+
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
         self.replica.replace(state, force=False)
@@ -158,11 +168,10 @@ class Member(ExclusiveStateMachine):
         while not first and index <= log.last_index:
             entry = log.read(index, index, 0)
             first, index = entry.payload(0) if entry.type(0) == EntryType.STATE else b"", index + 1
-        if first.startswith(entries.OBSOLETE_MAGIC):
+        if first.startswith(entries.OBSOLETE_MAGICS):
             raise ConfigurationError(
-                f"the data directory of {self._id} holds objects from an earlier build of zmqraft, which logged calls "
-                "instead of their effects. It was left unchanged. Export the state with that build, and start with an "
-                "empty directory"
+                f"the data directory of {self._id} holds objects from an earlier build of zmqraft, in another format. "
+                "It was left unchanged. Export the state with that build, and start with an empty directory"
             )
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
@@ -225,10 +234,16 @@ class Member(ExclusiveStateMachine):
             peer.now,
             peer.wall_seconds,
             settings.max_log_entry_data_size,
+            self._verify,
         )
         self._may_create_cluster = peer.engine.log.last_index == 0
         self.peer = self._peer = peer
         self.on_leader_change()
+
+    def _verify(self, store: Store) -> None:
+        if not self.is_verified:
+            compatibility.check(self._catalog, store, expects_all_objects=False).verify()
+            self.is_verified = True
 
     def close(self) -> None:
         if self._leader is not None:
@@ -298,13 +313,7 @@ class Member(ExclusiveStateMachine):
             self._release(math.inf)
 
     def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
-        def on_error(error: BaseException) -> None:
-            def stop_peer() -> None:
-                raise error
-
-            self._peer.call_soon(stop_peer)
-
-        self._workers.append(worker := self._threads.start_worker(f"zmqraft {self._id} {name}", steps, on_error))
+        self._workers.append(worker := self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self.fail))
         return worker
 
     @property

@@ -17,7 +17,8 @@ from zmqraft import errors
 from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.replicated.node import manifests
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.codec import DIGEST_SIZE, Codec, Defaults
+from zmqraft.replicated.store.schema import decode_caller
 
 #: The maximum number of calls in a batch.
 CALLS_MAX: Final = 256
@@ -27,7 +28,7 @@ BATCH_SIZE: Final = 1024 * 1024
 PAGE_SIZE: Final = 256 * 1024
 #: The size limit of a query's arguments, in bytes. It bounds the CPU time that a reader can spend on decoding.
 QUERY_SIZE_MAX: Final = 256 * 1024
-#: The size of an idempotency key on the wire, where it is a hash.
+#: The size of the hash of an idempotency key. On the wire, the `Codec.fingerprint` of the call follows it.
 KEY_SIZE: Final = 20
 SESSION_ID_SIZE: Final = 12
 #: The maximum seconds for which a `Watch` waits for changes.
@@ -36,9 +37,11 @@ WATCH_WAIT: Final = 2.0
 DROP: Final = "#drop"
 
 _HEADER_SIZE_MAX: Final = 128 * 1024
+_KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
 
-#: A call: the full name of the method, the idempotency key or None, and the encoded arguments.
-Invocation: TypeAlias = tuple[str, bytes | None, bytes]
+#: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's code as
+#: `describe_caller` returns it.
+Invocation: TypeAlias = tuple[str, bytes | None, bytes, bytes]
 #: A change of a table: the revision, the encoded key, and the record, or None if it was deleted.
 RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
 
@@ -112,8 +115,8 @@ class ReadEntries(NamedTuple):
 class ReadTable(NamedTuple):
     """Read the first page of the records with ``start <= key < stop``, linearizably.
 
-    The value is ``(revision, [(key, record), ...], rest)``, where ``rest`` is the start of the next page or None. The
-    value is None if no such `Table` is stored.
+    The value is ``(revision, [(key, record), ...], rest, schema)``, where ``rest`` is the start of the next page or
+    None, and ``schema`` is as for `Watch`. The value is None if no such `Table` is stored.
     """
 
     space: str
@@ -124,8 +127,9 @@ class ReadTable(NamedTuple):
 class Watch(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
-    The value is ``(after, revision, changes)``: each `RecordChange` in the range ``(after, revision]``, ordered by
-    revision and then by key. If changes may be missing, the request is refused with a `HistoryLostError`.
+    The value is ``(after, revision, changes, schema)``: each `RecordChange` in the range ``(after, revision]``, ordered
+    by revision and then by key. ``schema`` has the versions of the data, and the defaults that the records may need. If
+    changes may be missing, the request is refused with a `HistoryLostError`.
     """
 
     #: The space of a `Table`, such as ``BoxOffice.seats``.
@@ -149,8 +153,12 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
     name = type(operation).__name__
     match operation:
         case Commands() | Queries():
-            calls = [(method, key, len(arguments)) for method, key, arguments in operation.calls]
-            header = msgpack.packb((name, *operation[:-2], calls, operation.wait_max))
+            codes: dict[bytes, int] = {}
+            calls = [
+                (method, key, len(arguments), codes.setdefault(code, len(codes)))
+                for method, key, arguments, code in operation.calls
+            ]
+            header = msgpack.packb((name, *operation[:-2], calls, [*codes], operation.wait_max))
             frames = [header, b"".join([call[2] for call in operation.calls])]
             return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, frames
         case Announce():
@@ -169,14 +177,14 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     if message_type == OBJECT_CALL:
         match fields:
-            case ("Commands", bytes(session_id), int(number), str() | None as member_id, tuple(calls), float(wait)):
-                return Commands(session_id, number, member_id, _decode_calls(calls, body, len(body)), wait)
+            case ("Commands", bytes(session_id), int(number), str() | None as member_id, calls, codes, float(wait)):
+                return Commands(session_id, number, member_id, _decode_calls(calls, codes, body, len(body)), wait)
             case ("OpenSession",):
                 return OpenSession()
     elif message_type == OBJECT_QUERY:
         match fields:
-            case ("Queries", tuple(calls), float(wait)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
-                return Queries(_decode_calls(calls, body, QUERY_SIZE_MAX), wait)
+            case ("Queries", calls, codes, float(wait)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
+                return Queries(_decode_calls(calls, codes, body, QUERY_SIZE_MAX), wait)
             case ("ReadState", int(index), None | (str(), bytes()) as cursor):
                 return ReadState(index, cursor)
             case ("ReadEntries", int(index), int(term)) if index >= 0:
@@ -205,16 +213,23 @@ def _checked_manifest(manifest: bytes) -> bytes:
     return manifest
 
 
-def _decode_calls(calls: tuple[Any, ...], body: bytes, size_max: int) -> list[Invocation]:
-    decoded, end = [], 0
+def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list[Invocation]:
+    if type(calls) is not tuple or type(codes) is not tuple:
+        raise RemoteProtocolError(f"invalid calls: {errors.shown(calls)}")
+    try:
+        for code in codes:
+            decode_caller(b"" + code)
+    except (TypeError, ValueError) as error:
+        raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
+    decoded, end, indexes = [], 0, range(len(codes))
     for call in calls:
         # A match statement would take three times as long.
-        name, key, size = call if type(call) is tuple and len(call) == 3 else (None, None, None)
-        if type(name) is not str or not isinstance(size, int) or not 0 <= size <= size_max:
+        name, key, size, index = call if type(call) is tuple and len(call) == 4 else (None, None, None, None)
+        if not (type(name) is str and type(size) is type(index) is int and 0 <= size <= size_max and index in indexes):
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
-        if key is not None and (type(key) is not bytes or len(key) != KEY_SIZE):
-            raise RemoteProtocolError(f"an idempotency key must have {KEY_SIZE} bytes, not {errors.shown(key)}")
-        decoded.append((name, key, body[end : end + size]))
+        if key is not None and (type(key) is not bytes or len(key) != _KEY_FIELD_SIZE):
+            raise RemoteProtocolError(f"an idempotency key must have {_KEY_FIELD_SIZE} bytes, not {errors.shown(key)}")
+        decoded.append((name, key, body[end : end + size], codes[index]))
         end += size
     if end != len(body):
         raise RemoteProtocolError(f"the calls have {end} bytes of arguments, but the body has {len(body)}")
@@ -274,10 +289,12 @@ RETURNED: Final = b"\0"
 RAISED: Final = b"\1"
 #: ... or by the name and message of one of the library's errors.
 REFUSED: Final = b"\2"
+#: ... or by ``[defaults, encoded return value]``, if the value may lack fields that the caller has.
+RETURNED_WITH_DEFAULTS: Final = b"\3"
 #: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
-POSTPONED: Final = b"\3"
+POSTPONED: Final = b"\4"
 #: The call was not run, because the batch was waiting or running for too long. Submit it again at once.
-SKIPPED: Final = b"\4"
+SKIPPED: Final = b"\5"
 
 _REFUSALS: Final = (
     errors.AccessDeniedError,
@@ -286,6 +303,7 @@ _REFUSALS: Final = (
     errors.HistoryLostError,
     errors.IdempotencyKeyError,
     errors.ReplicaFailedError,
+    errors.SchemaError,
 )
 
 
@@ -303,12 +321,28 @@ def decode_refusal(result: bytes) -> errors.ZmqRaftError:
     return next((cls for cls in _REFUSALS if cls.__name__ == name), errors.CommandError)(message)
 
 
+def returned(data: bytes, defaults: Defaults | None) -> bytes:
+    """Return the result for an encoded value."""
+    return RETURNED_WITH_DEFAULTS + msgpack.packb((defaults, data)) if defaults else RETURNED + data
+
+
+def split_returned(result: bytes) -> tuple[bytes, Defaults]:
+    """Return the arguments of `returned`. Raises RemoteProtocolError if the result is malformed."""
+    if result.startswith(RETURNED):
+        return result[1:], {}
+    try:
+        defaults, data = msgpack.unpackb(result[1:])
+    except (ValueError, TypeError) as error:
+        raise RemoteProtocolError(f"malformed result of a call: {error}") from None
+    return data, defaults
+
+
 def decode_result(codec: Codec, result: bytes) -> Any:
     """Return what a call has returned, or raise its exception."""
     kind = result[:1]
-    if kind != RETURNED:
+    if kind != RETURNED and kind != RETURNED_WITH_DEFAULTS:
         raise codec.decode_error(result[1:]) if kind == RAISED else decode_refusal(result)
     try:
-        return codec.decode(result[1:])
+        return codec.decode(result[1:]) if kind == RETURNED else codec.decode(*split_returned(result))
     except errors.DecodeError as error:
         raise errors.DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None

@@ -1,4 +1,4 @@
-"""Adapts the stored data to the leader's code, and finds data that some code would orphan.
+"""Adapts the stored data to the leader's code.
 
 A migration is a generator of transactions. The executor runs them one at a time, between the calls of clients. A new
 leader starts over from whatever was committed.
@@ -6,6 +6,8 @@ leader starts over from whatever was committed.
 
 from __future__ import annotations
 
+import gc
+import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
@@ -14,18 +16,29 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zmqraft.errors import DecodeError
-from zmqraft.replicated.node import manifests
-from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.codec import stored_names
+from zmqraft.errors import DecodeError, SchemaError
+from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.store.keys import encode_key
-from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store, within
-from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, Schema, age_of, read_schema
+from zmqraft.replicated.store.records import EMPTY, MARKERS, TABLE, Space, within
+from zmqraft.replicated.store.schema import (
+    NO_SCHEMA,
+    SCHEMAS,
+    Age,
+    Definition,
+    Schema,
+    age_of,
+    read_schema,
+    record_of,
+    stored_layouts,
+)
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible
 
 #: The number of records that one step converts or rewrites.
 _CHUNK: Final = 500
-_KINDS: Final[dict[bytes | None, str]] = {TABLE: "table", QUEUE: "queue", NESTED: "nested object"}
+
+#: The ids of the upgrades that have disabled the garbage collector.
+_uncollected: set[int] = set()
+_collector_lock: Final = threading.Lock()
 
 Spaces = Callable[[], Mapping[str, Space]]
 
@@ -47,17 +60,17 @@ def migrate(definition: Definition, spaces: Spaces, members: Collection[str]) ->
     age = age_of(definition.versions, schema)
     if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members)):
         return
-    unfilled = _unfilled_fields(definition, schema)
     if age is Age.NEWER:
-        yield Step(f"{name}.upgrade", partial(_upgrade, definition, unfilled), is_upgrade=True)
-    elif schema != _merged(definition, schema, unfilled):
-        yield Step(f"{name}.__init__", partial(_introduce, definition, unfilled))
+        yield Step(f"{name}.upgrade", partial(_upgrade, definition), is_upgrade=True)
+    elif schema != _merged(definition, spaces()):
+        yield Step(f"{name}.__init__", partial(_introduce, definition))
     for path in definition.classes:
         for key, marker in definition.initial.get(path, EMPTY).items():
             if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
                 yield from _convert(definition, path, key, marker)
-    if unfilled:
-        yield from _backfill(definition, spaces, unfilled)
+    unfilled = definition.unfilled_fields(read_schema(spaces(), name) or NO_SCHEMA)
+    if names := [each for each in unfilled if unfilled[each] & definition.codec.shapes[each].volatile_names]:
+        yield from _backfill(definition, spaces, names)
 
 
 def lagging_members(definition: Definition, spaces: Mapping[str, Space], members: Collection[str]) -> list[str]:
@@ -66,32 +79,56 @@ def lagging_members(definition: Definition, spaces: Mapping[str, Space], members
     return sorted(key for key, each in interfaces.items() if each is None or each.versions != definition.versions)
 
 
-def _unfilled_fields(definition: Definition, schema: Schema | None) -> dict[str, frozenset[str]]:
-    """Return the fields that stored values may lack, and whose default differs at each read, such as ``uuid4``."""
-    if schema is None:
-        return {}
-    return {
-        name: unfilled
-        for name, volatile in definition.codec.volatile_fields.items()
-        if name in schema.fields and (unfilled := volatile - {*schema.filled_fields.get(name, ())})
-    }
-
-
-def _merged(definition: Definition, schema: Schema | None, unfilled: Mapping[str, Collection[str]]) -> Schema:
-    versions, attributes, fields, filled = schema or Schema({}, [], {}, {})
-    fields, filled, codec = dict(fields), dict(filled), definition.codec
-    for name, names in codec.fields.items():
-        fields[name] = sorted({*fields.get(name, ()), *names})
+def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
+    """Return the stored schema with the additions of this code."""
+    schema, codec = read_schema(spaces, definition.name) or NO_SCHEMA, definition.codec
+    fields = {name: sorted({*schema.fields.get(name, ()), *names}) for name, names in codec.fields.items()}
+    defaults = {name: {**own, **schema.defaults.get(name, {})} for name, own in codec.defaults.items()}
+    retired = {name: sorted({*names} - {*codec.fields.get(name, ())}) for name, names in schema.retired_fields.items()}
+    unfilled = definition.unfilled_fields(schema)
+    layouts, filled = stored_layouts(spaces, definition.name, unfilled), {}
+    for name, shape in codec.shapes.items():
+        missing = {each for layout in layouts.get(name, ()) for each in unfilled.get(name, set()) - layout}
         # Not merged, because this code may create instances without the fields that other code has filled.
-        filled[name] = sorted(codec.volatile_fields[name] - {*unfilled.get(name, ())})
-    return Schema(definition.versions | versions, sorted({*attributes, *definition.attributes}), fields, filled)
+        filled[name] = sorted({*shape.names} - missing - {*defaults.get(name, schema.defaults.get(name, ()))})
+    return Schema(
+        definition.versions | schema.versions,
+        sorted({*schema.attributes, *definition.attributes}),
+        schema.fields | fields,
+        schema.defaults | defaults,
+        schema.filled_fields | filled,
+        {name: names for name, names in retired.items() if names},
+    )
+
+
+def _upgraded(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
+    """Return the schema after an upgrade. It forgets the names that are gone, so no later start searches for them."""
+    schema, own = _merged(definition, spaces), definition.codec.fields
+    removed = definition.lacking_fields(schema)
+    layouts = stored_layouts(spaces, definition.name, removed)
+    fields = {
+        name: sorted({*own.get(name, ())}.union(*layouts.get(name, ())))
+        for name in schema.fields
+        if name in own or name in layouts
+    }
+    defaults = {name: schema.defaults[name] for name in fields if name in schema.defaults}
+    retired = {name: removed[name] for name in definition.codec.shapes if name in removed}
+    return Schema(
+        definition.versions,
+        [path for path in schema.attributes if record_of(spaces, path) is not None],
+        fields,
+        {name: {key: data for key, data in each.items() if key in fields[name]} for name, each in defaults.items()},
+        {name: names for name, names in schema.filled_fields.items() if name in fields},
+        schema.retired_fields
+        | {name: sorted(retired[name].union(schema.retired_fields.get(name, ()))) for name in retired},
+    )
 
 
 def _write_schema(transaction: Transaction, name: str, schema: Schema) -> None:
     transaction.put(SCHEMAS, name.encode(), msgpack.packb(schema))
 
 
-def _introduce(definition: Definition, unfilled: Mapping[str, Collection[str]], transaction: Transaction) -> None:
+def _introduce(definition: Definition, transaction: Transaction) -> None:
     """Store the initial values of new attributes, so that editing ``__init__`` later changes nothing."""
     for path in definition.classes:
         for key, data in definition.initial.get(path, EMPTY).items():
@@ -103,26 +140,41 @@ def _introduce(definition: Definition, unfilled: Mapping[str, Collection[str]], 
                 items = definition.initial.get(name, EMPTY)
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))
-    schema = read_schema(transaction.spaces, definition.name)
-    _write_schema(transaction, definition.name, _merged(definition, schema, unfilled))
+    _write_schema(transaction, definition.name, _merged(definition, transaction.spaces))
 
 
-def _upgrade(definition: Definition, unfilled: Mapping[str, Collection[str]], transaction: Transaction) -> None:
-    _introduce(definition, unfilled, transaction)
-    schema = read_schema(transaction.spaces, definition.name)
-    assert schema is not None
-    # Nested objects come first, so that the upgrade of the outer one can use their commands.
-    for path, version in reversed(definition.versions.items()):
-        if version > schema.versions[path]:
-            transaction.draft(path).upgrade(schema.versions[path])
-    attributes = [path for path in schema.attributes if _record_of(transaction.spaces, path) is not None]
-    schema = schema._replace(versions={}, attributes=attributes)
-    _write_schema(transaction, definition.name, _merged(definition, schema, unfilled))
+def _upgrade(definition: Definition, transaction: Transaction) -> None:
+    before = read_schema(transaction.spaces, definition.name) or NO_SCHEMA
+
+    def run(_: Transaction) -> None:
+        # Nested objects come first, so that the upgrade of the outer one can use their commands.
+        for path, version in reversed(definition.versions.items()):
+            if version > before.versions.get(path, version):
+                transaction.draft(path).upgrade(before.versions[path])
+
+    _introduce(definition, transaction)
+    # The transaction keeps every value that it reads. With millions of them, a collection holds the GIL for seconds.
+    with _collector_lock:
+        if _uncollected or gc.isenabled():
+            _uncollected.add(id(transaction))
+            gc.disable()
+    try:
+        transaction.run(run)
+    finally:
+        transaction.close()
+        transaction.scope.release()
+        resume_collector(transaction)
+    _write_schema(transaction, definition.name, _upgraded(definition, transaction.spaces))
+    if errors := compatibility.unreadable(definition, transaction.spaces):
+        raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
 
 
-def _record_of(spaces: Mapping[str, Space], attribute: str) -> bytes | None:
-    path, _, name = attribute.rpartition(".")
-    return spaces.get(path, EMPTY).get(name.encode())
+def resume_collector(transaction: Transaction) -> None:
+    """Enable the garbage collector if it was disabled only for this transaction."""
+    with _collector_lock:
+        if _uncollected == {id(transaction)}:
+            gc.enable()
+        _uncollected.discard(id(transaction))
 
 
 def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Iterator[Step]:
@@ -131,6 +183,8 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
     pending: deque[tuple[Any, Any]] = deque()
 
     def begin(transaction: Transaction) -> None:
+        nonlocal scope
+        scope = definition.codec.scope(transaction.context.versioning)
         value = decode_at(scope.decode, transaction.space(path).get(key) or b"", name)
         if not is_convertible(value, marker):
             raise TypeError(
@@ -151,9 +205,9 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
     yield Step(f"convert {name}", lambda transaction: transaction.put(path, key, marker))
 
 
-def _backfill(definition: Definition, spaces: Spaces, fields: Mapping[str, Collection[str]]) -> Iterator[Step]:
-    """Store a value for each of the ``fields``, in every record that contains an instance of their classes."""
-    class_names = [name.encode() for name in fields]
+def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Iterator[Step]:
+    """Store a value for each missing field with a volatile default, in every record with an instance of ``classes``."""
+    class_names = [name.encode() for name in classes]
     errors: deque[DecodeError] = deque(maxlen=1)
 
     def rewrite(name: str, keys: list[bytes], transaction: Transaction) -> None:
@@ -172,45 +226,10 @@ def _backfill(definition: Definition, spaces: Spaces, fields: Mapping[str, Colle
         # The fields then stay unfilled, so that code that can read all records repeats the backfill.
         if errors:
             raise errors[0]
-        _introduce(definition, {}, transaction)
+        _introduce(definition, transaction)
 
     for name in [name for name in spaces() if within(name, definition.name)]:
         keys = spaces().get(name, EMPTY).keys()
         while chunk := [*islice(keys, _CHUNK)]:
             yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)
     yield Step(f"finish backfill {definition.name}", finish, is_blocking=False)
-
-
-def orphans(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> list[str]:
-    """Return the stored objects, attributes, classes and fields that this code lacks, as after a rename."""
-    names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
-    found = [f"object {name}" for name in names if expects_all_objects and name not in catalog.definitions]
-    for name, definition in catalog.definitions.items():
-        schema = read_schema(store.spaces, name)
-        if schema is None or age_of(definition.versions, schema) is not Age.SAME:
-            continue
-        for path in sorted({*schema.attributes} - {*definition.attributes}):
-            if path.rpartition(".")[0] in definition.classes and _record_of(store.spaces, path) is not None:
-                found.append(f"attribute {path}")
-        for path in definition.attributes:
-            old, new = _record_of(store.spaces, path), _record_of(definition.initial, path)
-            # Only plain values and collections can stand in for each other.
-            if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
-                found.append(f"{_KINDS.get(old, 'plain value')} {path}")
-        for class_name, fields in schema.fields.items():
-            known = definition.codec.fields.get(class_name)
-            for field in [""] if known is None else sorted({*fields} - {*known}):
-                # The schema lists every class that the code could store, but only stored ones matter.
-                if _is_stored(store, name, class_name, field):
-                    found.append(f"field {class_name}.{field} in {name}" if field else f"class {class_name} in {name}")
-    return found
-
-
-def _is_stored(store: Store, root: str, class_name: str, field: str) -> bool:
-    """Return whether an object contains an instance of a class, with a field or enum member unless that is empty."""
-    spaces = (space for name, space in store.spaces.items() if within(name, root))
-    # Parsing is slow, so it only confirms the records that contain both names.
-    class_bytes, field_bytes = class_name.encode(), field.encode()
-    records = (data for space in spaces for _, data in space.items() if class_bytes in data and field_bytes in data)
-    found = (stored_names(data, class_name) for data in records if data not in MARKERS)
-    return any(names is not None and (not field or field in names) for names in found)

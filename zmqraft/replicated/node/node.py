@@ -28,11 +28,12 @@ from zmqraft.errors import (
     ReplicaFailedError,
     RequestError,
     RequestTimeoutError,
+    SchemaError,
     ZmqRaftError,
 )
 from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
-from zmqraft.replicated.node import migration
+from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.limits import ObjectLimits
@@ -41,7 +42,7 @@ from zmqraft.replicated.node.messages import Announce, Operation, Position, Quer
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.records import SnapshotLoader
+from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.schema import SCHEMAS
 
 logger = logging.getLogger(__name__)
@@ -193,6 +194,8 @@ class Node:
         """Why the node cannot be used, or None while it is running."""
         if self.phase is Phase.RUNNING:
             return None
+        if isinstance(self._error, SchemaError):
+            return SchemaError(str(self._error))
         if self._error is not None:
             error = PeerFailedError(f"the peer has failed: {self._error}")
             error.__cause__ = self._error
@@ -248,6 +251,8 @@ class Node:
         """Lock and open the data directory. Call this before `start` to fail instead of standing by."""
         assert self.config.open_peer is not None
         member = Member(self.id, self.catalog, self.config.limits, self.platform, self._on_change)
+        # A standby worker has already checked its code.
+        member.is_verified = self.started.done()
         self._opened = (member, self.config.open_peer(member, stopped))
         return self._opened[1]
 
@@ -378,23 +383,35 @@ class Node:
                 self._stop(Phase.FAILED, error)
                 return
             yield from self._sleep(_CHECK_INTERVAL)
+        try:
+            self._check_code(replica.state.store)
+        except SchemaError as error:
+            if self.member is not None:
+                self.member.fail(error)
+            self._stop(Phase.FAILED, error)
+            return
         self.replica = replica
-        self._report_orphans()
         self.on_change()
         with self._lock:
             if not self.started.done():
                 self.started.set_result(None)
 
-    def _report_orphans(self) -> None:
-        is_member = self.source is not Source.OBSERVER
-        found = migration.orphans(self.catalog, self.replica.state.store, expects_all_objects=is_member)
-        if found:
+    def _check_code(self, store: Store) -> None:
+        """Log how the code differs from the data. Raises SchemaError if it must not start."""
+        report = compatibility.check(self.catalog, store, expects_all_objects=self.source is not Source.OBSERVER)
+        if not self.started.done():
+            report.verify()
+        if self.member is not None:
+            self.member.is_verified = True
+        for text in (*(each.text for each in report.errors), *report.warnings):
+            logger.warning("%s: %s", self.id, text)
+        if report.orphans:
             logger.warning(
                 "%s: this code lacks stored data: %s. The data is kept. If it was renamed, restore the name, or raise "
                 "`version` and move it in upgrade(). To delete an object, call drop(). If newer code has added it, "
                 "nothing is wrong",
                 self.id,
-                ", ".join(found),
+                ", ".join(report.orphans),
             )
 
     def _track_orphans(self, member: Member) -> Routine[None]:
@@ -403,7 +420,7 @@ class Node:
         while True:
             store = member.replica.state.store
             if checksum != (checksum := store.space(SCHEMAS).checksum):
-                member.orphans = migration.orphans(self.catalog, store, expects_all_objects=True)
+                member.orphans = compatibility.check(self.catalog, store, expects_all_objects=True).orphans
             yield from self._sleep(_ORPHANS_INTERVAL)
 
     def _announce(self, member: Member) -> Routine[bool]:

@@ -574,7 +574,7 @@ def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:
     """Return the last two fields of `Commands` and `Queries`."""
     # An overloaded leader must run only what can still succeed. It may get no further than the first call.
     wait_max = (calls[0].deadline - now) / 2
-    return [(call.name, call.key, call.arguments) for call in calls], wait_max
+    return [(call.name, call.key, call.arguments, call.code) for call in calls], wait_max
 
 
 def _resolve(outcomes: Iterable[tuple[Call, Any]]) -> None:

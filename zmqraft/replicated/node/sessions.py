@@ -8,7 +8,7 @@ Both kinds of records start with the cluster time of their last write.
 
 from __future__ import annotations
 
-import hashlib
+from collections.abc import Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -16,15 +16,17 @@ import msgpack
 
 from zmqraft.errors import IdempotencyKeyError
 from zmqraft.replicated.node.limits import ObjectLimits
-from zmqraft.replicated.store.records import Space, WriteSet
+from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
+from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
+from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
+from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
 
 #: `Session` by id.
 SESSIONS: Final = "#sessions"
-#: By the hash of an idempotency key, oldest first: the hash of the call, and its result.
+#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, and its result.
 KEYS: Final = "#idempotency"
 
 _TIME_SIZE: Final = 8
-_HASH_SIZE: Final = 16
 #: The quota for the results in all sessions, in bytes.
 _SESSIONS_SIZE_MAX: Final = 64 * 1024 * 1024
 #: When sessions exceed a quota, they are evicted down to this fraction of it.
@@ -79,32 +81,39 @@ def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) 
     return True
 
 
-def _hash(name: str, arguments: bytes) -> bytes:
-    return hashlib.blake2b(name.encode() + b"\0" + arguments, digest_size=_HASH_SIZE).digest()
-
-
-def recall(keys: Space, key: bytes, name: str, arguments: bytes, limits: ObjectLimits) -> bytes | None:
+def recall(spaces: Mapping[str, Space], key: bytes, name: str, limits: ObjectLimits) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
     Raises:
         IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
     """
-    if (record := keys.get(key)) is None:
+    keys = spaces.get(KEYS, EMPTY)
+    if (record := keys.get(key[:KEY_SIZE])) is None:
         if keys.size >= limits.idempotency_size:
             raise IdempotencyKeyError(
                 f"{name} was not run: the idempotency keys have exhausted their quota of {limits.idempotency_size} "
                 "bytes; raise ObjectLimits.idempotency_size, or lower idempotency_ttl"
             )
         return None
-    if not record.startswith(_hash(name, arguments), _TIME_SIZE):
+    if all(key[KEY_SIZE + at :][:DIGEST_SIZE] != record[_TIME_SIZE + at :][:DIGEST_SIZE] for at in (0, DIGEST_SIZE)):
         raise IdempotencyKeyError(
             f"{name} was not run: its idempotency key was already used for another command or other arguments"
         )
-    return record[_TIME_SIZE + _HASH_SIZE :]
+    # The result may be from earlier code.
+    data, defaults = split_returned(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
+    schema = read_schema(spaces, name.partition(".")[0]) or NO_SCHEMA
+    needed = defaults_for([data], schema.defaults)
+    needed |= {cls: {**needed.get(cls, {}), **fields} for cls, fields in defaults.items()}
+    if schema.retired_fields and (census := Census(schema.retired_fields)).add(data):
+        for cls, retired in schema.retired_fields.items():
+            # No upgrade has converted this instance, so a default would stand in for a renamed field.
+            if any(layout.intersection(retired) for layout in census.found.get(cls, ())):
+                needed[cls] = dict.fromkeys(schema.fields.get(cls, ()), b"")
+    return returned(data, needed)
 
 
-def remember(writes: WriteSet, key: bytes, name: str, arguments: bytes, result: bytes, now_us: int) -> None:
+def remember(writes: WriteSet, key: bytes, result: bytes, now_us: int) -> None:
     """Store the result of a successful call with an idempotency key."""
     if KEYS not in writes.spaces:
         writes.add((KEYS, None, True))
-    writes.put(KEYS, key, now_us.to_bytes(_TIME_SIZE) + _hash(name, arguments) + result)
+    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + result)

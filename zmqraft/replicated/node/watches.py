@@ -33,7 +33,9 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, gaps
-from zmqraft.replicated.store.records import TABLE, changed_at_in_snapshot
+from zmqraft.replicated.store.codec import Defaults, defaults_for
+from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot
+from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
 
 _T = TypeVar("_T")
 
@@ -271,12 +273,13 @@ class Watches:
         assert group.position is not None
         for keys, selected in changes.items():
             size = max(sum(len(key) + len(record or b"") for _, key, record in selected), _RESPONSE_SIZE_MIN)
+            schema = _schema_for(self._state.store, group.space, [record for _, _, record in selected if record])
             frames: dict[tuple[int, bool], bytes] = {}
             for watcher in group.watchers.pop(keys):
                 watcher.credit -= size
                 after, is_last = watcher.revision, watcher.credit <= 0 or not may_continue
                 if (after, is_last) not in frames:
-                    status, value = Status.OK if is_last else Status.PARTIAL, (after, group.revision, selected)
+                    status, value = Status.OK if is_last else Status.PARTIAL, (after, group.revision, selected, schema)
                     frames[after, is_last] = Response(status, value, group.position).encode()
                 self._outbox.append((watcher.request, frames[after, is_last], is_last))
                 if not is_last:
@@ -376,13 +379,21 @@ def read_table(state: State, operation: ReadTable) -> Steps[Response]:
     if store.space(path).get(name.encode()) != TABLE:
         return Response(Status.OK, None, state.position)
     items: list[tuple[bytes, bytes]] = []
-    size = 0
+    size, rest = 0, None
     for key, record in store.space(operation.space).items(operation.start, operation.stop):
         if size >= PAGE_SIZE:
-            return Response(Status.OK, (store.revision, items, key), state.position)
+            rest = key
+            break
         items.append((key, record))
         size += len(key) + len(record)
-    return Response(Status.OK, (store.revision, items, None), state.position)
+    schema = _schema_for(store, path, [record for _, record in items])
+    return Response(Status.OK, (store.revision, items, rest, schema), state.position)
+
+
+def _schema_for(store: Store, path: str, records: list[bytes]) -> tuple[dict[str, int], Defaults]:
+    """Return what a watcher, which may have no replica, needs to decode records of an object."""
+    schema = read_schema(store.spaces, path.partition(".")[0]) or NO_SCHEMA
+    return schema.versions, defaults_for(records, schema.defaults)
 
 
 def _continues(batch: EntryBatch) -> bool:

@@ -11,6 +11,7 @@ import msgpack
 
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.codec.layout import OBJECT
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 
@@ -74,8 +75,8 @@ class Owner(Protocol):
     def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
         """Return the value of a record."""
 
-    def writable(self, path: str, name: str) -> object:
-        """Raise RuntimeError unless the collection may be changed now."""
+    def writable(self, path: str, name: str) -> Any:
+        """Return the transaction, or raise RuntimeError if the collection cannot be changed now."""
 
 
 class Items:
@@ -146,9 +147,12 @@ class Items:
         return True
 
     def _record_to_change(self, key: bytes) -> bytes | None:
-        if self.owner is not None:
-            self.owner.writable(self.path, "")
-        return self._records[key] if key in self._records else read_record(self._space, key)
+        transaction = None if self.owner is None else self.owner.writable(self.path, "")
+        if key in self._records:
+            return self._records[key]
+        if (data := read_record(self._space, key)) and transaction is not None and OBJECT in data:
+            transaction.scope.unread.append(data)
+        return data
 
 
 class TransactionBase:
@@ -171,7 +175,7 @@ class TransactionBase:
         self.writes: list[Any] = []
         self.definition = definition
         self.context = context
-        self.scope = definition.codec.scope(is_upgrade=context.is_upgrade)
+        self.scope = definition.codec.scope(context.versioning)
         #: False once the command has ended or was aborted.
         self.is_open = True
         self.drafts: dict[str, Replicated] = {}
@@ -189,14 +193,14 @@ class TransactionBase:
             for path, draft in self.drafts.items():
                 for name, value in attributes_of(draft).items():
                     self._write_attribute(path, name, value, placed)
-            self.scope.finish()
+            self.scope.finish(result)
             return result
         finally:
             running.source, self.is_open = None, False
 
     def invoke(self, path: str, method: Callable[..., Any], arguments: bytes) -> Any:
         """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
-        return self._as_result(method(self.draft(path), **self.scope.decode(arguments)))
+        return self._as_result(method(self.draft(path), **self.scope.decode_arguments(arguments)))
 
     def close(self) -> None:
         """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
@@ -226,7 +230,7 @@ class TransactionBase:
             value = self._load_marked(instance, path, name, data)
         else:
             value = self.decode_item(full_path, None, data)
-            if self.context.is_upgrade:
+            if self.context.versioning.is_upgrade:
                 value = self._convert(value, path, key)
         self._loaded[path, name] = (full_path, data or b"", value)
         attributes_of(instance)[name] = value

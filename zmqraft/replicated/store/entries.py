@@ -15,11 +15,11 @@ import msgpack
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.replicated.store.records import Store, Write, apply_writes
 
-MAGIC: Final = b"\xc1\x02"
+MAGIC: Final = b"\xc1\x04"
 #: Followed by one byte that says whether this is the first and whether it is the last fragment.
-FRAGMENT_MAGIC: Final = b"\xc1\x03"
-#: The first bytes of entries and snapshots from the builds that replicated calls instead of their effects.
-OBSOLETE_MAGIC: Final = b"\xc1\x01"
+FRAGMENT_MAGIC: Final = b"\xc1\x05"
+#: The first bytes of entries and snapshots from earlier builds, whose values would be misread.
+OBSOLETE_MAGICS: Final = (b"\xc1\x01", b"\xc1\x02", b"\xc1\x03")
 
 _FIRST, _LAST = 1, 2
 _FRAGMENT_HEADER_SIZE: Final = len(FRAGMENT_MAGIC) + 1

@@ -50,6 +50,9 @@ class Source(Protocol):
     def reading(self) -> AbstractContextManager[object]:
         """Return a context in which the state does not change."""
 
+    def querying(self) -> AbstractContextManager[object]:
+        """Like `reading`, but values have their exact types, as in a command."""
+
     def writable(self, path: str, name: str) -> Writer:
         """Return the transaction, or raise RuntimeError if ``name`` cannot be changed or called now."""
 
@@ -373,6 +376,8 @@ class Method:
                 raise TypeError(f"{function.__qualname__}: {parameter} must be an ordinary parameter with a name")
         self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
         self._names = {each.name for each in parameters}
+        #: The default of each optional parameter.
+        self.defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._required = {each.name for each in parameters if each.default is each.empty}
         # The numbers of positional arguments that make a complete call.
         counts = range(len(self._positional) + 1)
@@ -386,10 +391,7 @@ class Method:
         arguments = dict(zip(self._positional, args))  # noqa: B905
         if not kwargs and len(args) in self._valid_counts:
             return arguments
-        if kwargs:
-            # A fixed order makes equal calls encode equally, which idempotency keys rely on.
-            arguments.update(kwargs)
-            arguments = {name: arguments[name] for name in self._signature.parameters if name in arguments}
+        arguments.update(kwargs)
         if len(arguments) != len(args) + len(kwargs) or not self._required <= arguments.keys() <= self._names:
             try:
                 self._signature.bind(None, *args, **kwargs)
@@ -485,7 +487,7 @@ class Query(Method, Generic[_S, _P, _R]):
         def isolated(instance: Replicated, /, *args: Any, **kwargs: Any) -> Any:
             if (source := instance._zmqraft_source) is None:
                 return function(instance, *args, **kwargs)
-            with source.reading():
+            with source.querying():
                 return function(instance, *args, **kwargs)
 
         self._isolated = isolated
@@ -518,6 +520,9 @@ def command(method: Callable[Concatenate[_S, _P], _R]) -> Command[_S, _P, _R]:
 
 def query(method: Callable[Concatenate[_S, _P], _R]) -> Query[_S, _P, _R]:
     """Mark a read-only method, so that it can be called remotely with `Client.query`.
+
+    Like a command, it gets private copies of the values that it reads, with their exact types. If it modifies one, it
+    raises TypeError.
 
     Args:
         method: A method of a `Replicated` subclass. All its parameters must be passable by name.

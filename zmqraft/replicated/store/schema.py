@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+import functools
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.errors import SchemaError
+from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.codec import Census, Codec, Versioning
 from zmqraft.replicated.store.objects import Replicated
-from zmqraft.replicated.store.records import EMPTY, Space
+from zmqraft.replicated.store.records import EMPTY, MARKERS, Space, within
 
 #: `Schema` by the name of a top-level object.
 SCHEMAS: Final = "#schemas"
+#: The number of different callers whose `Versioning` is cached.
+_CALLER_COUNT_MAX: Final = 256
 
 
 @dataclass(eq=False)
@@ -27,8 +32,8 @@ class Definition:
     codec: Codec
     #: The state after ``__init__``.
     initial: dict[str, Space] = field(default_factory=dict)
-    #: By path and name of a plain attribute: the last space that had its record, the record, and the read-only value.
-    decoded: dict[tuple[str, str], tuple[Space | None, bytes, Any]] = field(default_factory=dict)
+    # The space of the schemas, and the results of `versioning` for it.
+    _cache: tuple[Space | None, dict[tuple[bytes, bool], Versioning]] = (None, {})
 
     @property
     def versions(self) -> dict[str, int]:
@@ -45,24 +50,134 @@ class Definition:
         """Return the initial record of an attribute, or None if ``__init__`` does not assign it."""
         return self.initial.get(path, EMPTY).get(key)
 
+    def lacking_fields(self, schema: Schema) -> dict[str, set[str]]:
+        """Return the classes of a schema that this code lacks, or lacks some fields or enum members of, and those."""
+        own = self.codec.fields
+        lacking = {name: {*names}.difference(own.get(name, ())) for name, names in schema.fields.items()}
+        return {name: names for name, names in lacking.items() if names or name not in own}
+
+    def unfilled_fields(self, schema: Schema) -> dict[str, set[str]]:
+        """Return the fields that stored instances may lack, and that are required or have a volatile default."""
+        sources = (self.codec.defaults, schema.defaults, schema.filled_fields)
+        return {
+            name: unfilled
+            for name, shape in self.codec.shapes.items()
+            if (unfilled := {*shape.names}.difference(*[source.get(name, ()) for source in sources]))
+        }
+
+    def is_outdated(self, spaces: Mapping[str, Space]) -> bool:
+        """Return whether the data has a higher version than this code."""
+        try:
+            self.versioning(spaces)
+        except SchemaError:
+            return True
+        return False
+
+    def versioning(self, spaces: Mapping[str, Space], caller: bytes = b"", *, is_query: bool = False) -> Versioning:
+        """Return how this code, and that of a ``caller`` as `describe_caller` encodes it, relate to the schema.
+
+        Raises:
+            SchemaError: One of them is older than the data, so it could misread or miswrite any value.
+        """
+        space, cache = self._cache
+        if space is not spaces.get(SCHEMAS, EMPTY) or len(cache) > _CALLER_COUNT_MAX:
+            self._cache = _, cache = spaces.get(SCHEMAS, EMPTY), {}
+        if (versioning := cache.get((caller, is_query))) is None:
+            schema, own = read_schema(spaces, self.name) or NO_SCHEMA, self.codec.fields
+            versions, fields = decode_caller(caller)
+            check_versions(self.versions, schema.versions, "this process")
+            check_versions(versions, schema.versions, "the caller")
+            is_behind = not self.lacking_fields(schema).keys().isdisjoint(self.codec.shapes)
+            versioning = cache[caller, is_query] = Versioning(
+                schema.defaults,
+                schema.retired_fields,
+                fields,
+                is_mixed=is_behind or any({*own.get(name, ())} - {*names} for name, names in fields.items()),
+                is_caller_newer=any(each > schema.versions.get(path, each) for path, each in versions.items()),
+                is_query=is_query,
+            )
+        return versioning
+
 
 class Schema(NamedTuple):
-    """The stored description of a top-level object."""
+    """The stored description of a top-level object. Its dicts are by the stored name of a class, and never modified."""
 
     #: The versions of the data, by path.
     versions: dict[str, int]
     #: The paths of the attributes that the ``__init__`` of any code has assigned.
     attributes: list[str]
-    #: By class name, the fields and enum members that any code has had.
+    #: The fields and enum members that any code has had. An upgrade forgets those that are gone from code and data.
     fields: dict[str, list[str]]
-    #: By class name, the fields with a volatile default that every stored instance is known to have.
+    #: The first default of each field. An instance that was stored without the field has this value forever.
+    defaults: dict[str, dict[str, bytes]]
+    #: The fields without such a default that every stored instance is known to have.
     filled_fields: dict[str, list[str]]
+    #: The fields that upgrades have removed from the code.
+    retired_fields: dict[str, list[str]]
+
+
+NO_SCHEMA: Final = Schema({}, [], {}, {}, {}, {})
 
 
 def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:
     """Return the schema of a top-level object, or None if it is not stored."""
     data = spaces.get(SCHEMAS, EMPTY).get(name.encode())
-    return None if data is None else Schema(*msgpack.unpackb(data))
+    return None if data is None else _decode_schema(data)
+
+
+@functools.lru_cache(maxsize=64)
+def _decode_schema(data: bytes) -> Schema:
+    return Schema(*msgpack.unpackb(data))
+
+
+def record_of(spaces: Mapping[str, Space], attribute: str) -> bytes | None:
+    """Return the record of the attribute with a path, if any."""
+    path, _, name = attribute.rpartition(".")
+    return spaces.get(path, EMPTY).get(name.encode())
+
+
+def check_versions(code: Mapping[str, int], data: Mapping[str, int], who: str) -> None:
+    """Raise SchemaError if some code is older than the data. Both are versions by path."""
+    for path, version in code.items():
+        if version < data.get(path, version):
+            raise SchemaError(
+                f"the data of {path} was upgraded to version {data[path]}, but {who} has version {version}; deploy the "
+                "new code there"
+            )
+
+
+def describe_caller(versions: Mapping[str, int], codec: Codec) -> bytes:
+    """Encode what the leader must know about a caller's code: versions by path, and fields as in `Versioning`."""
+    shapes = [shape for shape in codec.shapes.values() if not (shape.can_carry or shape.name.startswith("zmqraft."))]
+    fields = {shape.name: shape.names for shape in shapes}
+    return bytes(msgpack.packb((versions, fields))) if versions or fields else b""
+
+
+@functools.lru_cache(maxsize=64)
+def decode_caller(caller: bytes) -> tuple[dict[str, int], dict[str, tuple[str, ...]]]:
+    """Decode the result of `describe_caller`. Raises ValueError if it is malformed."""
+    match msgpack.unpackb(caller, use_list=False) if caller else ({}, {}):
+        case dict(versions), dict(fields) if all(type(each) is int for each in versions.values()):
+            if all(type(names) is tuple and {*map(type, names)} <= {str} for names in fields.values()):
+                return versions, fields
+    raise ValueError("invalid description of the caller")
+
+
+def scan_layouts(spaces: Mapping[str, Space], root: str, census: Census) -> Iterator[tuple[str, bytes, bytes]]:
+    """Add an object's records to a census. Yield the space, key and record of each one that shows something new."""
+    for name, space in spaces.items():
+        for leaf in tree.leaves(space.records) if within(name, root) else ():
+            for key, data in space._replace(records=leaf).items() if census.pattern.search(leaf) else ():
+                if data not in MARKERS and census.pattern.search(data) and census.add(data):
+                    yield name, key, data
+
+
+def stored_layouts(spaces: Mapping[str, Space], root: str, names: Collection[str]) -> dict[str, set[frozenset[str]]]:
+    """Return the `Census.found` of an object, for the classes with some names."""
+    census = Census(names)
+    for _ in scan_layouts(spaces, root, census) if names else ():
+        pass
+    return census.found
 
 
 def stored_version(spaces: Mapping[str, Space], path: str) -> int | None:

@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, items_of, keys_of
 from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
@@ -36,7 +37,7 @@ class Context:
     caller_key: str = ""
     caller_name: str = ""
     is_admin: bool = True
-    is_upgrade: bool = False
+    versioning: Versioning = Versioning()  # noqa: RUF009
 
 
 def is_convertible(value: object, marker: bytes | None) -> bool:
@@ -51,10 +52,11 @@ def decode_at(decode: Callable[[bytes], Any], data: bytes, path: str, key: bytes
     try:
         return decode(data)
     except DecodeError as error:
-        raise DecodeError(f"cannot read {_label(path, key)}: {error}") from None
+        raise DecodeError(f"cannot read {label_of(path, key)}: {error}") from None
 
 
-def _label(path: str, key: bytes | None) -> str:
+def label_of(path: str, key: bytes | None) -> str:
+    """Name an attribute, or an item if there is a ``key``."""
     return path if key is None else f"{path}[{shown(decode_key(key))}]"
 
 
@@ -92,11 +94,15 @@ class Transaction(TransactionBase, WriteSet):
     def reading(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
 
+    querying = reading
+
     def delete(self, instance: Replicated, path: str, name: str) -> None:
         key, loaded = name.encode(), attributes_of(instance)
         if self.definition.initial_record(path, key) is not None:
             raise TypeError(f"{path}.{name} cannot be deleted while __init__ assigns it; assign None instead")
-        if self.space(path).get(key) is not None:
+        if (old := self.space(path).get(key)) is not None:
+            if old not in MARKERS and (path, name) not in self._loaded:
+                self.scope.unread.append(old)
             self.drop(f"{path}.{name}")
             self.put(path, key, None)
         elif name not in loaded:
@@ -108,7 +114,7 @@ class Transaction(TransactionBase, WriteSet):
         due_us = self.time_us + timers.microseconds("delay", delay) if lease is None else None
         self._timer_count += 1
         timer_id = (self.revision << _TIMER_BITS) + self._timer_count
-        data = self.definition.codec.encode(arguments)
+        data = self.scope.encode_timer(arguments)
         timers.add_timer(self, timer_id, timers.TimerRecord(name, data, due_us, lease))
         return timer_id
 
@@ -140,7 +146,7 @@ class Transaction(TransactionBase, WriteSet):
         )
 
     def _raise_unreadable(self, error: DecodeError, path: str, key: bytes | None) -> NoReturn:
-        raise DecodeError(f"cannot read {_label(path, key)}: {error}") from None
+        raise DecodeError(f"cannot read {label_of(path, key)}: {error}") from None
 
     def _raise_unstorable(self, error: Exception | int, path: str, key: bytes | None) -> NoReturn:
         """``error`` is that of the codec, or the size of a record that is too large."""
@@ -148,7 +154,7 @@ class Transaction(TransactionBase, WriteSet):
             remedy = "split it into the items of a Table or Queue"
             error = ValueError(f"it has {error} bytes, but the limit is {SIZE_MAX}; {remedy}")
         kind = TypeError if isinstance(error, TypeError) else ValueError
-        raise kind(f"cannot store {_label(path, key)}: {error}") from None
+        raise kind(f"cannot store {label_of(path, key)}: {error}") from None
 
     def _write_attribute(self, path: str, name: str, value: Any, placed: dict[int, str]) -> None:
         key, full_path = name.encode(), f"{path}.{name}"
@@ -158,7 +164,7 @@ class Transaction(TransactionBase, WriteSet):
                 f"{full_path} is also a class attribute, which would hide the stored value; remove it from the class, "
                 "and assign it in __init__"
             )
-        is_changing_kind = self.context.is_upgrade and self.definition.initial_record(path, key) != old
+        is_changing_kind = self.context.versioning.is_upgrade and self.definition.initial_record(path, key) != old
         if old in COLLECTIONS and is_convertible(value, old) and not is_changing_kind:
             # Code from before the conversion still assigns plain containers.
             if not self.scope.claim(value):
@@ -170,12 +176,14 @@ class Transaction(TransactionBase, WriteSet):
                 raise TypeError(f"{full_path} is a nested object, which cannot be replaced; call its commands instead")
             marker = NESTED
         if marker != old and old in MARKERS:
-            if not self.context.is_upgrade:
+            if not self.context.versioning.is_upgrade:
                 raise TypeError(
                     f"{full_path} is stored as a {old[1:].decode()}, so it cannot become a {type(value).__name__}; "
                     "raise the version, and change it in upgrade()"
                 )
             self.drop(full_path)
+        if old is not None and old not in MARKERS and (path, name) not in self._loaded:
+            self.scope.unread.append(old)
         if marker is None:
             if (data := self._encode(value, old, full_path, None)) != old:
                 self.add((path, key, splice(old, data)))
@@ -194,6 +202,9 @@ class Transaction(TransactionBase, WriteSet):
         if marker == old and items.owner is self and items.path == full_path:
             self._write_changes(items)
         else:
+            loaded = self._loaded.get((path, name))
+            read = items_of(loaded[2]).touched if loaded is not None and loaded[1] in COLLECTIONS else {}
+            self.scope.unread.extend(data for key, data in self.space(full_path).items() if key not in read)
             self._write_replacement(full_path, items)
 
     def _write_replacement(self, path: str, items: Items) -> None:

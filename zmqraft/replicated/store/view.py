@@ -5,36 +5,104 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
-from typing import Any, Final, NoReturn
+from functools import partial
+from typing import Any, Final, NoReturn, Self
 
 from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.collections import Queue, Table, attach, items_of
 from zmqraft.replicated.store.kernel import Items
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
-from zmqraft.replicated.store.schema import Definition, stored_version
-from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at, is_convertible
+from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
+from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at, is_convertible, label_of
+
+#: A query that has read this many values checks and forgets them, so that a scan does not keep a table in memory.
+_QUERY_VALUES_MAX: Final = 4096
+_SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
+
+
+class _Reader:
+    """Decodes the records of one top-level object as read-only values, for as long as its schema stays the same."""
+
+    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], versioning: Versioning) -> None:
+        self.writable = view.writable
+        self.definition = definition
+        self.schemas = spaces.get(SCHEMAS)
+        self.versioning = versioning
+        #: By path and name of a plain attribute: the last space that had its record, the record, and the value.
+        self.attributes: dict[tuple[str, str], tuple[Space | None, bytes, Any]] = {}
+
+    def decode_item(self, path: str, key: bytes | None, data: bytes) -> Any:
+        decode = partial(self.definition.codec.decode, defaults=self.versioning.defaults, is_frozen=True)
+        return decode_at(decode, data, path, key)
+
+
+class _QueryReader(_Reader):
+    """Decodes private copies for one query. A read-only value would have a subclass of its type."""
+
+    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes) -> None:
+        super().__init__(view, definition, spaces, definition.versioning(spaces, caller, is_query=True))
+        self.scope = definition.codec.scope(self.versioning)
+        #: False once the query has ended. It may have returned a collection, or an iterator.
+        self.is_open = True
+        self._values: list[tuple[str, bytes | None, bytes, Any]] = []
+
+    def decode_item(self, path: str, key: bytes | None, data: bytes) -> Any:
+        if not self.is_open:
+            return super().decode_item(path, key, data)
+        if len(self._values) >= _QUERY_VALUES_MAX and not self.scope.has_unknown_fields:
+            self.check_unmodified()
+            self._values = [each for each in self._values if each[1] is None]
+            self.scope = self.definition.codec.scope(self.versioning)
+        if type(value := decode_at(self.scope.decode, data, path, key)) not in _SCALARS:
+            self._values.append((path, key, data, value))
+        return value
+
+    def check_unmodified(self) -> None:
+        for path, key, data, value in self._values:
+            if self.scope.is_modified(value, data):
+                raise TypeError(f"{label_of(path, key)} is read-only outside a command; change it in a @command")
 
 
 class _Pin:
     """Keeps a view at one store for the current thread or task. Tasks that inherit the pin lose it when it ends."""
 
-    __slots__ = ("_token", "outer", "store", "view")
+    __slots__ = ("_is_query", "_token", "outer", "readers", "store", "view")
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, is_query: bool) -> None:
         self.view: View | None = view
+        self._is_query = is_query
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Self:
         assert self.view is not None
         self.store, self.outer = self.view.current(), _pin.get()
+        enclosing = _pin_of(self.view)
+        #: In a query, its readers by top-level object.
+        self.readers: dict[str, _QueryReader] | None = {} if self._is_query else None
+        if enclosing is not None and enclosing.readers is not None:
+            self.readers, self._is_query = enclosing.readers, False
         self._token = _pin.set(self)
+        return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_class: object, *_: object) -> None:
         self.view = None
         _pin.reset(self._token)
+        for reader in self.readers.values() if self._is_query and self.readers else ():
+            reader.is_open = False
+            reader.attributes.clear()
+            if error_class is None:
+                reader.check_unmodified()
 
 
 _pin: Final[ContextVar[_Pin | None]] = ContextVar("zmqraft.pin", default=None)
+
+
+def _pin_of(view: View) -> _Pin | None:
+    pin = _pin.get()
+    while pin is not None and pin.view is not view:
+        pin = pin.outer
+    return pin
 
 
 class View:
@@ -45,6 +113,7 @@ class View:
         self._definitions = catalog.definitions
         self._wall_seconds = wall_seconds
         self._instances: dict[str, Replicated] = {}
+        self._readers: dict[str, _Reader] = {}
 
     def adopt(self, catalog: Catalog) -> None:
         """Turn the application's own instances into views."""
@@ -64,10 +133,7 @@ class View:
 
     def pinned(self) -> Store | None:
         """Return the store of the enclosing `reading` block, if any."""
-        pin = _pin.get()
-        while pin is not None and pin.view is not self:
-            pin = pin.outer
-        return None if pin is None else pin.store
+        return None if (pin := _pin_of(self)) is None else pin.store
 
     def current(self) -> Store:
         """Return the store that the caller reads. Raises RuntimeError in a command, which must read its draft."""
@@ -81,10 +147,17 @@ class View:
     def _definition(self, path: str) -> Definition:
         return self._definitions[path.partition(".")[0]]
 
-    def _is_outdated(self, path: str) -> bool:
-        """Return whether the data of an object has a higher version than this code."""
-        version = self.version(path)
-        return version is not None and version > self._definition(path).classes[path].version
+    def reader(self, path: str, spaces: dict[str, Space], caller: bytes = b"") -> Any:
+        """Return what decodes the records of an object. Raises the errors of `Definition.versioning`."""
+        root = path.partition(".")[0]
+        if _pin.get() is not None and (pin := _pin_of(self)) is not None and pin.readers is not None:
+            if root not in pin.readers:
+                pin.readers[root] = _QueryReader(self, self._definitions[root], spaces, caller)
+            return pin.readers[root]
+        if (reader := self._readers.get(root)) is None or reader.schemas is not spaces.get(SCHEMAS):
+            definition = self._definitions[root]
+            reader = self._readers[root] = _Reader(self, definition, spaces, definition.versioning(spaces))
+        return reader
 
     # --- for instances and collections --------------------------------------------------------------------------------
 
@@ -101,14 +174,17 @@ class View:
         return stored_version(self.current().spaces, path)
 
     def names(self, path: str) -> Iterable[str]:
-        definition = self._definition(path)
-        initial = EMPTY if self._is_outdated(path) else definition.initial.get(path, EMPTY)
-        records = dict(initial.items()) | dict(self.current().space(path).items())
+        store = self.current()
+        definition = self.reader(path, store.spaces).definition
+        records = dict(definition.initial.get(path, EMPTY).items()) | dict(store.space(path).items())
         names = {key.decode(): data for key, data in records.items()}
         return [name for name, data in names.items() if data != NESTED or f"{path}.{name}" in definition.classes]
 
-    def reading(self) -> contextlib.AbstractContextManager[None]:
-        return _Pin(self)
+    def reading(self) -> contextlib.AbstractContextManager[Any]:
+        return _Pin(self, False)
+
+    def querying(self) -> _Pin:
+        return _Pin(self, True)
 
     def writable(self, path: str, name: str) -> NoReturn:
         self.current()
@@ -118,21 +194,18 @@ class View:
         raise RuntimeError(f"{label} is read-only outside a command; change it in a @command, with peer.apply()")
 
     def load(self, instance: Replicated, path: str, name: str) -> Any:
-        definition, key = self._definition(path), name.encode()
         spaces: dict[str, Space] = self.current().spaces
-        space, cached = spaces.get(path), definition.decoded.get((path, name))
+        reader = self.reader(path, spaces)
+        space, cached = spaces.get(path), reader.attributes.get((path, name))
         # Reading a record copies it, so first check whether any attribute has changed.
         if cached is not None and space is not None and cached[0] is space:
             return cached[2]
+        definition, key = reader.definition, name.encode()
         if (data := (space or EMPTY).get(key)) is None:
             # The leader has not stored this attribute yet, perhaps because it runs older code.
             spaces, space, data = definition.initial, None, definition.initial_record(path, key)
-            if data is not None and self._is_outdated(path):
-                raise AttributeError(
-                    f"{path}.{name} does not exist in version {self.version(path)} of the data; deploy the new code"
-                )
         if cached is not None and cached[1] == data:
-            definition.decoded[path, name] = (space, *cached[1:])
+            reader.attributes[path, name] = (space, *cached[1:])
             return cached[2]
         full_path = f"{path}.{name}"
         if data is None or (data == NESTED and full_path not in definition.classes):
@@ -140,28 +213,15 @@ class View:
         if data == NESTED:
             return self.instance(full_path)
         if data in MARKERS:
-            return attach(COLLECTIONS[data], Items(spaces.get(full_path, EMPTY), self, full_path, is_private=False))
-        value = decode_at(definition.codec.decode_frozen, data, full_path)
+            return attach(COLLECTIONS[data], Items(spaces.get(full_path, EMPTY), reader, full_path, is_private=False))
+        value = reader.decode_item(full_path, None, data)
         if is_convertible(value, marker := definition.initial_record(path, key)):
             # This code expects a collection, but the leader has not converted the attribute yet.
             with contextlib.suppress(TypeError, ValueError):
                 value = COLLECTIONS[marker or b""](value)
                 items_of(value).owner, items_of(value).path = self, full_path
-        definition.decoded[path, name] = (space, data, value)
+        reader.attributes[path, name] = (space, data, value)
         return value
 
     def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
-        return decode_at(self._definition(path).codec.decode_frozen, data, path, key)
-
-
-class FixedView(View):
-    """A view of one store, for a batch of queries. It loads each attribute only once."""
-
-    def __init__(self, catalog: Catalog, store: Store, wall_seconds: Callable[[], float]) -> None:
-        super().__init__(catalog, lambda: store, wall_seconds)
-        self._loaded: dict[tuple[str, str], Any] = {}
-
-    def load(self, instance: Replicated, path: str, name: str) -> Any:
-        if (value := self._loaded.get((path, name))) is None:
-            value = self._loaded[path, name] = super().load(instance, path, name)
-        return value
+        return self.reader(path, self.current().spaces).decode_item(path, key, data)

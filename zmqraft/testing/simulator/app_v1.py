@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import make_dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -13,13 +13,9 @@ from zmqraft.testing.simulator.runner import current_worker
 ACCOUNTS: Final = "abc"
 OPENING_BALANCE: Final = 10
 RECENT_COUNT: Final = 3
-
-
-@dataclass
-class Account:
-    """A mutable value, which commands change in place."""
-
-    balance: int
+#: The class of the mutable values that commands change in place. It is not a name in this module, where the later
+#: versions would find it beside their own.
+VALUE_TYPES: Final[list[Any]] = [make_dataclass("Account", [("balance", int)])]
 
 
 class Event(NamedTuple):
@@ -55,7 +51,7 @@ class Bank(Replicated):
     CODE = 1
 
     def __init__(self) -> None:
-        self.accounts: Any = {name: Account(OPENING_BALANCE) for name in ACCOUNTS}
+        self.accounts: Any = {name: VALUE_TYPES[0](OPENING_BALANCE) for name in ACCOUNTS}
         self.journal: Queue[Event] = Queue()
         #: The tokens of the last few events, by their number. This is for watches.
         self.recent: Table[int, UUID] = Table()

@@ -18,6 +18,8 @@ BONUS: Final = 5
 class Account:
     """Has a new field, which the first version must keep when it changes the balance."""
 
+    __zmqraft_name__ = "Account"
+
     balance: int
     transfer_count: int = 0
 

@@ -22,6 +22,7 @@ from zmqraft.errors import (
     ConfigurationError,
     LeaseLostError,
     OutcomeUnknownError,
+    SchemaError,
     StorageError,
 )
 from zmqraft.protocol import EntryBatch, Protocols
@@ -354,6 +355,8 @@ class Applications:
             return False
         app.note(f"call {call.number} returns revision {event.revision}")
         self.counts["successful calls"] += 1
+        if event.code == LATEST != app.code and not call.has_key:
+            raise Violation("upgrade", f"a caller with old code writes after the upgrade: {event}")
         if was_recovered == history.is_recovered:
             history.on_result(call.number, before, event)
             if app.node is not None:
@@ -378,7 +381,12 @@ class Applications:
         return True
 
     def _read_locally(self, app: Application, length_min: int) -> None:
-        audit = app.bank.audit()
+        try:
+            audit = app.bank.audit()
+        except SchemaError:
+            if app.code == LATEST or app.bank.version == 1:
+                raise
+            return
         self.history.check_read(app.process.name, audit, max(length_min, app.seen or 0))
         app.seen = audit.length
 
@@ -476,16 +484,20 @@ class Applications:
 
         apps = [app for app in self._alive if not is_removed(app)]
 
+        async def retry(app: Application) -> None:
+            self._restart_unfit_members(voters)
+            if app.process.incarnation is None and app.code != LATEST and self.history.version > 1:
+                app.process.has_exited = True
+            await app.process.sleep(0.1)
+
         async def probe(app: Application) -> None:
             # Only some write, because a seed must be cheap.
             while self._random.random() < 0.3 or app is apps[0]:
                 if await self._call(app, _Call(next(self._numbers), "set_timer", (0.0, False))):
                     break
-                self._restart_unfit_members(voters)
-                await app.process.sleep(0.1)
+                await retry(app)
             while not await self._read(app):
-                self._restart_unfit_members(voters)
-                await app.process.sleep(0.1)
+                await retry(app)
 
         for app in apps:
             app.spawn(probe)

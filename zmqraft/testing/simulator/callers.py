@@ -39,7 +39,7 @@ REFUSALS: Final = (CommandError, DiskFullError, ReplicaFailedError, RequestTimeo
 @functools.cache
 def shared_catalog(code: int) -> Catalog:
     """Return the catalog of a code version. No peer may adopt its instances."""
-    return catalog_of({"Bank": CODE[code]()}, [app_v1.Account if code == 1 else app_v2.Account])
+    return catalog_of({"Bank": CODE[code]()}, app_v1.VALUE_TYPES if code == 1 else [app_v2.Account])
 
 
 def new_catalog(code: int) -> Catalog:

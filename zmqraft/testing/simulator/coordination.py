@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from zmqraft.errors import CommandError, HistoryLostError, LeaseLostError, LockTimeoutError
+from zmqraft.errors import CommandError, HistoryLostError, LeaseLostError, LockTimeoutError, SchemaError
 from zmqraft.replicated.locks import LeaseBase, LockBase
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.testing.simulator.app_v1 import Event
-from zmqraft.testing.simulator.callers import REFUSALS, Application
+from zmqraft.testing.simulator.callers import LATEST, REFUSALS, Application
 from zmqraft.testing.simulator.cluster import SimulatedCluster
 from zmqraft.testing.simulator.environment import Violation
 from zmqraft.testing.simulator.object_history import ObjectHistory
@@ -123,6 +123,11 @@ class Coordination:
                 self._counts["lost watches"] += 1
                 if not self._may_lose_history():
                     raise Violation("watch", f"{app.process.name} loses its watch without a compaction") from error
+            except SchemaError:
+                if app.code == LATEST:
+                    raise
+                del self._watched[app]
+                return
             except CommandError:
                 # A client has asked before the table was stored.
                 if self._watched[app]:

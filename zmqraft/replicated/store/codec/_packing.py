@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zmqraft.replicated.store.codec import layout
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, Cursor, check_container
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, UNKNOWN, Cursor, check_container
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import Shape
 
@@ -23,12 +23,14 @@ _TAGS: Final[dict[type, int]] = {
 #: Up to this many keys with distinct hashes are quick to insert, whatever the hashes are.
 _SMALL_TABLE: Final = 1024
 _PROBES_PER_KEY_MAX: Final = 100
+#: Beyond this many values, ``seen`` is sharded by address. Resizing a huge dict would hold the GIL for too long.
+_SHARD_SIZE: Final = 65_536
 
 
 def pack(
     value: Any, registry: Registry, seen: dict[int, Any] | None, unknown: dict[int, UnknownFields] | None
 ) -> bytes:
-    """Encode a value. Mutable values are added to ``seen``, and instances in ``unknown`` keep those fields."""
+    """Encode a value. Mutable values are added to ``seen``. ``unknown`` has what instances cannot carry, by id."""
     writer = _Writer(registry, seen, unknown)
     writer.write(value, DEPTH_MAX)
     return bytes(writer.output)
@@ -55,27 +57,41 @@ class ScopeBase:
         def _raise_decode_error(self, error: Exception) -> NoReturn: ...
         def _raise_encode_error(self, error: Exception, value: object) -> NoReturn: ...
 
-    def __init__(self, codec: Any, is_upgrade: bool) -> None:
+    def __init__(self, codec: Any, versioning: Any) -> None:
         self._codec = codec
         self._registry: Registry = codec._registry
-        self._is_upgrade = is_upgrade
-        #: The mutable values that were encoded, by id.
+        self._versioning = versioning
+        #: The records that were overwritten or deleted without being decoded, if they may contain instances.
+        self.unread: list[bytes] = []
+        #: The mutable values that were encoded; see `_add_new`.
         self._seen: dict[int, Any] = {}
+        #: The unknown fields of the instances that cannot carry them, by id.
         self._unknown: dict[int, UnknownFields] = {}
-        #: The data that was decoded, each followed by the instances in it. With a container per record, a large scan
-        #: would spend half its time in the garbage collector.
+        #: The instances that were decoded from records.
         self._reads: list[Any] = []
-        #: The old record and the new value of each change.
-        self._changes: list[tuple[bytes | None, object]] = []
-        self._has_adapted = self._has_volatile = False
+        #: The values that were encoded, by whether they differ from their old records.
+        self._changed: list[Any] = []
+        self._unchanged: list[Any] = []
+        #: What the subclass knows about the instances of other versions, or None if there were none.
+        self._mixed: Any = None
+        self._is_argument = False
 
     def decode(self, data: bytes) -> Any:
-        """Decode a record or the arguments of a command, and remember unknown fields. Raises `DecodeError`."""
+        """Decode a record. Raises `DecodeError`."""
         try:
-            self._reads.append(data := data if type(data) is bytes else bytes(memoryview(data)))
             return unpack(data, self._registry, self._adapt, False, self._reads)
         except Exception as error:
             self._raise_decode_error(error)
+
+    def decode_arguments(self, data: bytes) -> Any:
+        """Decode the arguments of a call. Raises `DecodeError` or `SchemaError`."""
+        self._is_argument = True
+        try:
+            return unpack(data, self._registry, self._adapt, False, None)
+        except Exception as error:
+            self._raise_decode_error(error)
+        finally:
+            self._is_argument = False
 
     def encode(self, value: object, old: bytes | None = None) -> bytes:
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
@@ -90,16 +106,24 @@ class ScopeBase:
             new = pack(value, self._registry, self._seen, self._unknown)
         except Exception as error:
             self._raise_encode_error(error, value)
-        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+        if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
+            self._unchanged.append(value)
             return old
-        self._changes.append((old, value))
+        self._changed.append(value)
         return new
 
     def claim(self, container: object) -> bool:
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
-        is_new = id(container) not in self._seen
-        self._seen[id(container)] = container
-        return is_new
+        return _add_new(self._seen, container)
+
+
+def _add_new(seen: dict[int, Any], value: object) -> bool:
+    """Add a value by its id, and return whether it is new. Negative keys stand for shards."""
+    if (key := id(value)) in seen:
+        return False
+    shard = seen if len(seen) < _SHARD_SIZE else seen.setdefault(~(key >> 22), {})
+    is_new, shard[key] = key not in shard, value
+    return is_new
 
 
 class _Writer:
@@ -158,10 +182,8 @@ class _Writer:
         self.output += data
 
     def _claim(self, value: Any) -> None:
-        if self._seen is not None:
-            if id(value) in self._seen:
-                raise self._registry.aliased(value)
-            self._seen[id(value)] = value
+        if self._seen is not None and not _add_new(self._seen, value):
+            raise self._registry.aliased(value)
 
     def _container(self, tag: int, value: Any, depth: int) -> None:
         if tag not in (layout.TUPLE, layout.FROZENSET):
@@ -187,8 +209,12 @@ class _Writer:
         kind = self._registry.by_class[type(value)]
         if kind.is_mutable:
             self._claim(value)
-        unknown = self._unknown.get(id(value)) if self._unknown else None
-        header, parts, encoded = (kind.header, kind.split(value), ()) if unknown is None else unknown.split(depth)
+        unknown = vars(value).get(UNKNOWN) if kind.can_carry else (self._unknown or {}).get(id(value))
+        encoded: Sequence[bytes]
+        if unknown is None:
+            header, parts, encoded = kind.header, kind.split(value), ()
+        else:
+            header, parts, encoded = unknown.split(kind, value, depth)
         self._head(layout.OBJECT, 1 + len(parts) + len(encoded))
         for part in (header, *parts):
             self.write(part, depth)

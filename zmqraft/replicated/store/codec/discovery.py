@@ -15,15 +15,36 @@ from zmqraft.replicated.store.codec.shapes import shape_of
 
 
 def stored_name(cls: type) -> str:
-    """Return the name of a class in encoded data. zmqraft's own classes cannot clash with the application's."""
-    return f"zmqraft.{cls.__name__}" if cls.__module__.startswith("zmqraft.") else cls.__name__
+    """Return the name of a class in encoded data. It has no module, so that a class can move to another one.
+
+    Raises:
+        TypeError: Its ``__zmqraft_name__`` is invalid.
+    """
+    if (name := vars(cls).get("__zmqraft_name__")) is None:
+        name = re.sub(r"[\w.<>]*<locals>\.", "", cls.__qualname__)
+        return f"zmqraft.{name}" if cls.__module__.startswith("zmqraft.") else name
+    if type(name) is not str or not name[:1].isidentifier() or not name.isprintable():
+        raise TypeError(f"{cls.__qualname__}.__zmqraft_name__ must be a name such as 'orders.Status', not {name!r}")
+    return name
+
+
+def name_clash(name: str, classes: Iterable[type]) -> str:
+    """Explain that several classes have one stored name."""
+    places = " and ".join(f"{cls.__module__}.{cls.__qualname__}" for cls in classes)
+    return (
+        f"several classes are named {name} ({places}); leave the name to the class whose values are already stored, "
+        f"and give each other one its own, as in `__zmqraft_name__ = 'other.{name}'`"
+    )
 
 
 def find_classes(owners: Iterable[type], types: Iterable[type]) -> dict[str, list[type]]:
-    """Return the value and exception classes by stored name. Several classes for one name are a tie.
+    """Return the value and exception classes by stored name.
+
+    No class takes precedence, because it would take over the stored values of another. Classes may only share a name if
+    they are exceptions, or merely in an owner's module. None of those can be stored.
 
     Raises:
-        TypeError: One of ``types`` is not such a class.
+        TypeError: One of ``types`` is not such a class, or a name is ambiguous.
     """
     explicit: list[Any] = list(dict.fromkeys(types))
     for cls in explicit:
@@ -37,17 +58,17 @@ def find_classes(owners: Iterable[type], types: Iterable[type]) -> dict[str, lis
         search.visit(cls, {})
     for base in bases:
         search.visit_owner(base)
-    annotated = list(search.found)
+    declared = {cls for cls in search.found if not issubclass(cls, Exception)}
     for base in bases:
         for value in list(_globals_of(base).values()):
             if issubclass(type(value), type):  # isinstance would evaluate lazy proxies
                 search.visit(value, {})
     classes: dict[str, list[type]] = {}
-    for group in (search.found, annotated, explicit):
-        named: dict[str, list[type]] = {}
-        for cls in group:
-            named.setdefault(stored_name(cls), []).append(cls)
-        classes |= named
+    for cls in search.found:
+        classes.setdefault(stored_name(cls), []).append(cls)
+    for name, group in classes.items():
+        if len(group) > 1 and not declared.isdisjoint(group):
+            raise TypeError(name_clash(name, group))
     return classes
 
 

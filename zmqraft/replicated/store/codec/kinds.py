@@ -42,11 +42,13 @@ class Kind:
 
     Attributes:
         plain_names: If not None, the parts are just these attributes, and the compiled loops access them directly.
-        members: For an enum, its members by name. The compiled loops look them up directly, too.
+        members: For an enum, the members that are stored as their name. The compiled loops look them up, too.
+        can_carry: Whether an instance can keep `UnknownFields` in its ``__dict__``, where copies keep them, too.
     """
 
     plain_names: tuple[str, ...] | None = None
     members: Mapping[str, Any] = MappingProxyType({})
+    can_carry = False
 
     def __init__(self, cls: type[Any], header: str, *, is_mutable: bool = False) -> None:
         self.cls = cls
@@ -88,12 +90,20 @@ class _Standard(Kind):
 
 
 class EnumKind(Kind):
-    """Stores members by name, so that their values may change. Flags are several names, and any bits without one."""
+    """Stores members by name, so that their values may change.
+
+    A flag is stored as the names of its single bits, and any bits without one. An alias such as ``ALL`` may grow later.
+    """
 
     def __init__(self, cls: type[Enum], name: str) -> None:
         super().__init__(cls, ENUM_PREFIX + name)
         self.name = name
-        self.members = dict(cls.__members__)
+        is_flag = issubclass(cls, Flag)
+        self.members = {
+            key: member
+            for key, member in sorted(cls.__members__.items())
+            if not is_flag or (member._value_ > 0 and member._value_.bit_count() == 1 and member._name_ == key)
+        }
 
     def split(self, value: Any) -> Sequence[Any]:
         if value._name_ in self.members and self.members[value._name_] is value:
@@ -101,8 +111,8 @@ class EnumKind(Kind):
         if not isinstance(value, Flag):
             raise RefusedError(ValueError, value, f"{shown(value)} is not a declared member of {self.name}")
         names, rest = [], value._value_
-        for name, member in sorted(self.members.items()):
-            if member._value_ & rest and member._value_ & value._value_ == member._value_:
+        for name, member in self.members.items():
+            if member._value_ & rest:
                 names.append(name)
                 rest &= ~member._value_
         if not 0 <= rest < 2**64:
@@ -120,9 +130,9 @@ class EnumKind(Kind):
         return self.cls(bits)
 
     def _member(self, name: object) -> Any:
-        if name not in self.members:
+        if name not in self.cls.__members__:
             raise ValueError(f"{self.name} has no member {shown(name)} in this version of the code")
-        return self.members[str(name)]
+        return self.cls.__members__[name]
 
 
 @cache

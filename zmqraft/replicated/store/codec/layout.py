@@ -38,6 +38,8 @@ ENUM_PREFIX: Final = "="
 SEPARATOR: Final = "\n"
 #: The pseudo-field that holds what a pydantic model has besides its fields.
 MODEL_STATE: Final = "*"
+#: The key of `UnknownFields` in the ``__dict__`` of an instance. Serializers skip names with a leading underscore.
+UNKNOWN: Final = "__zmqraft_unknown__"
 
 DOUBLE: Final = struct.Struct("<d")
 _CONSTANTS: Final = {NONE: None, FALSE: False, TRUE: True}

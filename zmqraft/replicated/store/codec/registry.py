@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
 from itertools import groupby, islice
@@ -12,7 +13,7 @@ from operator import eq
 from typing import Any, Final
 
 from zmqraft.errors import shown
-from zmqraft.replicated.store.codec.discovery import stored_name
+from zmqraft.replicated.store.codec.discovery import name_clash, stored_name
 from zmqraft.replicated.store.codec.frozen import ReadOnly, freeze
 from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS, EnumKind, Kind, RefusedError
 from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, SEPARATOR, Cursor
@@ -24,42 +25,42 @@ _BUILT_IN: Final = (int, float, str, bytes, list, tuple, set, frozenset, dict)
 _ADD_TYPE: Final = "name it in an annotation of a command, or pass it as in Peer(..., types=[{}])"
 
 
+@dataclass(eq=False)
 class UnknownFields:
-    """The stored fields of one instance that its class does not have, still encoded.
+    """The stored fields of an instance that its class does not have. The copies of that instance share them."""
 
-    Attributes:
-        is_droppable: Whether an upgrade has read the instance.
-        is_dropped: Whether the instance is encoded without them.
-        is_kept: Whether they were encoded again.
-    """
+    #: The encoded values, by name.
+    fields: dict[str, bytes]
+    #: For a pydantic model, those that were set explicitly.
+    given: tuple[str, ...] = ()
+    decode: Callable[[bytes], Any] | None = None
+    #: Whether an upgrade has read the instance, and whether it has asked to drop the fields.
+    is_droppable: bool = False
+    is_dropped: bool = False
+    #: Whether they were encoded again.
+    is_kept: bool = False
 
-    def __init__(
-        self, shape: Shape, value: Any, fields: dict[str, bytes], decode: Callable[[bytes], Any], is_droppable: bool
-    ) -> None:
-        self.shape = shape
-        self.value = value
-        self.fields = fields
-        self.decode = decode
-        self.is_droppable = is_droppable
-        self.is_dropped = self.is_kept = False
+    def __deepcopy__(self, memo: object) -> UnknownFields:
+        return self
 
-    def drop(self) -> None:
-        """Leave the fields out when the instance is encoded."""
-        self.is_dropped = True
-        if isinstance(self.shape, ModelShape):
-            self.value.__pydantic_fields_set__.difference_update(self.fields)
+    def __reduce__(self) -> tuple[Any, ...]:
+        return UnknownFields, (self.fields, self.given)
 
-    def split(self, depth: int) -> tuple[str, Sequence[Any], Sequence[bytes]]:
+    def split(self, shape: Any, value: Any, depth: int) -> tuple[str, Sequence[Any], Sequence[bytes]]:
         """Return the header, the known parts and the encoded parts, which may have ``depth`` levels."""
+        parts = list(shape.split(value))
         if self.is_dropped:
-            return self.shape.header, list(self.shape.split(self.value)), []
-        for data in self.fields.values():
+            return shape.header, parts, []
+        # After a round trip through pickle, the class may have gained some of the fields.
+        fields = {name: data for name, data in self.fields.items() if name not in shape.stored_names}
+        for data in fields.values():
             Cursor(data).parse(depth)
-        parts = list(self.shape.split(self.value))
-        if isinstance(self.shape, ModelShape):
-            parts[-1] = self.shape.state(self.value)  # the short form would mark the unknown fields as set
+        if isinstance(shape, ModelShape):
+            # The short form would mark all unknown fields as set.
+            given, *rest = shape.state(value)
+            parts[-1] = (tuple(sorted({*given, *self.given})), *rest)
         self.is_kept = True
-        return SEPARATOR.join((self.shape.header, *self.fields)), parts, list(self.fields.values())
+        return SEPARATOR.join((shape.header, *fields)), parts, list(fields.values())
 
 
 class Registry:
@@ -90,7 +91,7 @@ class Registry:
         if name not in self.shapes:
             name = name.removeprefix(ENUM_PREFIX)
             if len(self._classes.get(name, ())) > 1:
-                raise ValueError(self._name_clash(name, self._classes[name]))
+                raise ValueError(name_clash(name, self._classes[name]))
             if name in self._classes:
                 raise ValueError(f"{name} was stored as another kind of class than it is now")
             raise ValueError(f"the class {shown(name)} is unknown here; update the code, or {_ADD_TYPE.format('...')}")
@@ -110,7 +111,7 @@ class Registry:
         elif issubclass(cls, Enum) or shape_of(cls, ""):
             name = stored_name(cls)
             others = self._classes.get(name)
-            remedy = self._name_clash(name, [cls, *others]) if others else _ADD_TYPE.format(cls.__name__)
+            remedy = name_clash(name, dict.fromkeys([*others, cls])) if others else _ADD_TYPE.format(cls.__qualname__)
         elif base := next((base for base in cls.__mro__ if base in _BUILT_IN or base in self.by_class), None):
             remedy = f"it would come back as a plain {base.__name__}, so convert it to one"
         else:
@@ -182,11 +183,6 @@ class Registry:
             yield from (("[]", index, child) for index, child in enumerate(value))
         elif issubclass(type(value), set | frozenset):
             yield from (("{}", child, child) for child in value)
-
-    @staticmethod
-    def _name_clash(name: str, classes: list[type]) -> str:
-        places = " and ".join(dict.fromkeys(f"{cls.__module__}.{cls.__qualname__}" for cls in classes))
-        return f"several classes are named {name} ({places}); rename one, or choose with Peer(..., types=[{name}])"
 
 
 def _have_equal_hashes(keys: Collection[Any]) -> bool:

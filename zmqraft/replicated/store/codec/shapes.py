@@ -9,14 +9,15 @@ import dataclasses
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from types import MemberDescriptorType
+from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.frozen import freeze, read_only_class
 from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
-from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR
+from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOWN
 
 _ATTRS_HASH: Final = "_attrs_cached_hash"
+_NOT_FIELDS: Final = ("__orig_class__", _ATTRS_HASH, UNKNOWN)
 
 
 class _Unset:
@@ -85,12 +86,12 @@ class Shape(Kind):
         self._caches_hash = _ATTRS_HASH in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ())
         if type(self) is Shape and not self._other_slots and not self._caches_hash:
             self.plain_names = self.names
+        self.can_carry = bool(cls.__dictoffset__)
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
-        """The fields whose default may differ between calls, which is any factory that is not a built-in type."""
-        constant = (None, *FACTORIES.values())
-        return frozenset(name for name, each in self.defaults.items() if each and each.factory not in constant)
+        """The fields whose default may differ between calls, such as ``uuid4``."""
+        return frozenset(name for name, each in self.defaults.items() if each and not _is_constant(each.factory))
 
     @cached_property
     def frozen_class(self) -> type:
@@ -118,7 +119,7 @@ class Shape(Kind):
         return getattr(value, name, UNSET)
 
     def _is_cache(self, name: str) -> bool:
-        return name in ("__orig_class__", _ATTRS_HASH) or isinstance(getattr(self.cls, name, None), cached_property)
+        return name in _NOT_FIELDS or isinstance(getattr(self.cls, name, None), cached_property)
 
     def _check_count(self, parts: list[Any]) -> None:
         if len(parts) != len(self.stored_names):
@@ -135,7 +136,10 @@ class Shape(Kind):
         return value
 
     def _thaw(self, value: Any) -> Any:
-        return self.join(list(self.split(value)))
+        thawed = self.join(list(self.split(value)))
+        if self.can_carry and UNKNOWN in vars(value):
+            vars(thawed)[UNKNOWN] = vars(value)[UNKNOWN]
+        return thawed
 
 
 class _TupleShape(Shape):
@@ -155,6 +159,8 @@ class ModelShape(Shape):
         defaults = {key: _model_default(field) for key, field in cls.model_fields.items()}
         super().__init__(cls, name, defaults, is_mutable=not cls.model_config.get("frozen"))
         self._allows_extra = cls.model_config.get("extra") == "allow"
+        # With both options, an assignment would turn the unknown fields into an extra.
+        self.can_carry = not (self._allows_extra and cls.model_config.get("validate_assignment"))
 
     def state(self, value: Any) -> tuple[Any, ...]:
         """Return the last part in its explicit form."""
@@ -196,6 +202,20 @@ class ModelShape(Shape):
             object.__setattr__(value, "__pydantic_extra__", extra)
             object.__setattr__(value, "__pydantic_private__", private)
         return value
+
+
+def _is_constant(factory: Any) -> bool:
+    """Return whether a default factory always returns equal values, as `list` and ``lambda: ["en"]`` do."""
+    if factory is None or factory in FACTORIES.values():
+        return True
+    if isinstance(factory, type):
+        has_hook = hasattr(factory, "__post_init__") or hasattr(factory, "__attrs_post_init__")
+        return not has_hook and (shape := shape_of(factory, "")) is not None and not shape.volatile_names
+    if not isinstance(factory, FunctionType):
+        return False
+    code = factory.__code__
+    has_inner_code = any(isinstance(each, CodeType) for each in code.co_consts)
+    return not (code.co_names or code.co_freevars or code.co_argcount or code.co_kwonlyargcount or has_inner_code)
 
 
 def _constant(value: object) -> Default:

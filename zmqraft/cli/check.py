@@ -1,0 +1,98 @@
+"""``zmqraft check``: compare code with the stored data, before it is deployed."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import sys
+from collections import Counter
+
+import click
+
+from zmqraft.cli.archive import backup_option, open_history, state_before
+from zmqraft.cli.options import ClusterAddress, cluster_options
+from zmqraft.cli.output import Output
+from zmqraft.errors import CommandError
+from zmqraft.replicated import ObjectLimits, Replicated
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.timers import TIMERS, read_timer
+from zmqraft.server.runtime.offline import load_class
+from zmqraft.testing.replicas import InlineLeader
+
+
+@click.command()
+@click.option(
+    "--type", "type_names", multiple=True, metavar="MODULE:CLASS", help="A class that the peers get in types."
+)
+@click.option("--app-dir", default=".", metavar="DIR", help="Look for MODULE here first.  [default: .]")
+@click.option("--strict", is_flag=True, help="Also fail for warnings.")
+@backup_option
+@click.argument("class_names", nargs=-1, required=True, metavar="[NAME=]MODULE:CLASS...")
+@cluster_options
+def check(
+    cluster: ClusterAddress,
+    class_names: tuple[str, ...],
+    type_names: tuple[str, ...],
+    app_dir: str,
+    strict: bool,
+    backup: str | None,
+) -> int:
+    """Check that new code fits the stored data.
+
+    Runs the check that a peer runs at startup, and then the migrations, on a copy of the data in memory. Exits with 1
+    if a deploy is certain to fail. NAME is that of the object, if it differs from its class. Requires the reader role.
+    """
+    sys.path.insert(0, os.path.abspath(app_dir))
+    try:
+        classes = [(each.rpartition("=")[0], load_class(each.rpartition("=")[2], Replicated)) for each in class_names]
+        types = [load_class(name, object) for name in type_names]
+        catalog = catalog_of({name or cls.__name__: cls() for name, cls in classes}, types)
+    except (TypeError, ValueError) as error:
+        raise click.ClickException(str(error)) from None
+    with open_history(cluster, backup) as steps:
+        store = state_before(steps, None)
+    errors, warnings = _findings(catalog, store)
+    output = Output()
+    for line in (*(f"error: {text}" for text in errors), *(f"warning: {text}" for text in warnings)):
+        output.line(line)
+    if not errors and not warnings:
+        output.line(f"ok: the code fits the data at revision {store.revision}")
+    return int(bool(errors or (strict and warnings)))
+
+
+def _findings(catalog: Catalog, store: Store) -> tuple[list[str], list[str]]:
+    report = compatibility.check(catalog, store, expects_all_objects=True)
+    if report.errors:
+        return [each.text for each in report.errors], report.warnings
+    leader = InlineLeader("check", catalog, ObjectLimits(), store, store.time_us)
+    # The findings repeat what the leader would log.
+    logging.getLogger("zmqraft").setLevel(logging.CRITICAL)
+    leader.run()
+    if failures := leader.executor.failures:
+        return [*failures.values()], report.warnings
+    orphans = compatibility.check(catalog, leader.store, expects_all_objects=True).orphans
+    keys = leader.store.space(TIMERS).keys()
+    stuck = Counter(filter(None, (_timer_problem(catalog, leader.store, key) for key in keys)))
+    return [], [
+        *report.warnings,
+        *(f"the code lacks the stored {orphan}; if it was renamed, move its data in upgrade()" for orphan in orphans),
+        *(f"{count:,} pending timer(s) would wait forever: {problem}" for problem, count in stuck.items()),
+    ]
+
+
+def _timer_problem(catalog: Catalog, store: Store, key: bytes) -> str | None:
+    timer = read_timer(store.space(TIMERS), int.from_bytes(key))
+    if timer is None or timer.name.partition(".")[0] not in catalog.definitions:
+        return None
+    if (target := catalog.commands.get(timer.name)) is None:
+        return f"the code has no command {timer.name}"
+    scope = target.definition.codec.scope(target.definition.versioning(store.spaces))
+    try:
+        inspect.signature(target.function).bind(None, **scope.decode_arguments(timer.arguments))
+    except (CommandError, TypeError) as error:
+        return f"{timer.name}: {error}"
+    return None

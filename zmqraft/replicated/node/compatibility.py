@@ -1,0 +1,161 @@
+"""Compares code with the stored data, at startup and for ``zmqraft check``.
+
+The schema says which classes may be affected, a search finds a record for each way in which they are stored, and
+decoding those records shows what is certain to fail. So code that equals the schema reads no record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from zmqraft.errors import DecodeError, SchemaError
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec import Census
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
+from zmqraft.replicated.store.records import NESTED, QUEUE, TABLE, Space, Store, within
+from zmqraft.replicated.store.schema import (
+    NO_SCHEMA,
+    SCHEMAS,
+    Age,
+    Definition,
+    Schema,
+    age_of,
+    read_schema,
+    record_of,
+    scan_layouts,
+    stored_layouts,
+)
+from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at
+
+_KINDS: Final[dict[bytes | None, str]] = {TABLE: "table", QUEUE: "queue", NESTED: "nested object"}
+
+
+class Problem(NamedTuple):
+    """Something that is certain to fail."""
+
+    text: str
+    #: Whether the cause is a name that no earlier code had. Otherwise, this may be a rollback, which must still start.
+    is_new: bool
+
+
+class Report(NamedTuple):
+    """The result of `check`."""
+
+    errors: list[Problem]
+    #: What fails only until a migration has run.
+    warnings: list[str]
+    #: The stored objects, attributes, classes and fields that the code lacks, as after a rename.
+    orphans: list[str]
+
+    def verify(self) -> None:
+        """Raise SchemaError if the code must not start."""
+        if texts := [each.text for each in self.errors if each.is_new]:
+            raise SchemaError(
+                f"this code does not fit the stored data, so nothing was changed: {'. '.join(texts[:5])}. Fix the "
+                "code, or raise `version` and convert the data in upgrade()"
+            )
+
+
+def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
+    """Compare code with the data."""
+    names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
+    lacking = [name for name in names if expects_all_objects and name not in catalog.definitions]
+    report = Report([], [], [f"object {name}" for name in lacking])
+    for name, definition in catalog.definitions.items():
+        if (schema := read_schema(store.spaces, name)) is None:
+            continue
+        try:
+            problems = unreadable(definition, store.spaces)
+        except SchemaError as error:
+            report.errors.append(Problem(str(error), False))
+            continue
+        report.warnings.extend(_unfilled(definition, schema, store.spaces))
+        if age_of(definition.versions, schema) is Age.SAME:
+            report.errors.extend(problems)
+            report.orphans.extend(_orphans(definition, schema, store.spaces))
+        else:
+            report.errors.extend(_unraised_versions(definition, schema))
+            report.warnings.extend(f"until the upgrade has committed, this code {each.text}" for each in problems)
+    return report
+
+
+def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Problem]:
+    """Return an example of each kind of record that the code cannot decode. Raises SchemaError if it is outdated."""
+    versioning, codec = definition.versioning(spaces), definition.codec
+    schema = read_schema(spaces, definition.name) or NO_SCHEMA
+    lacking, unfilled = definition.lacking_fields(schema), definition.unfilled_fields(schema)
+    added = {name: {*names}.difference(schema.fields.get(name, ())) for name, names in codec.fields.items()}
+    has_new_class = not codec.fields.keys() <= schema.fields.keys()
+
+    def is_new(name: str, layout: frozenset[str]) -> bool:
+        """Return whether there is a new required field, or what looks like a renamed class or enum member."""
+        if name not in codec.fields:
+            return has_new_class
+        if name not in codec.shapes:
+            return bool(added[name] and layout.difference(codec.fields[name]))
+        return any(
+            codec.shapes[name].defaults[each] is None for each in (added[name] & unfilled.get(name, set())) - layout
+        )
+
+    names = [*unfilled, *(name for name in lacking if name not in codec.shapes)]
+    # Nothing reads the attributes that the code lacks.
+    orphans = _orphaned_attributes(definition, schema)
+    readable = {name: space for name, space in spaces.items() if not any(within(name, each) for each in orphans)}
+    problems: dict[str, Problem] = {}
+    for name, key, data in scan_layouts(readable, definition.name, Census(names)) if names else ():
+        path, item = (f"{name}.{key.decode()}", None) if name in definition.classes else (name, key)
+        if path in orphans or (item is not None and record_of(spaces, name) not in COLLECTIONS):
+            continue
+        try:
+            decode_at(codec.scope(versioning).decode, data, path, item)
+        except DecodeError as error:
+            (census := Census(names)).add(data)
+            found = [is_new(cls, layout) for cls, layouts in census.found.items() if cls in names for layout in layouts]
+            if found and not problems.get(cause := str(error).rpartition(" a value: ")[2], Problem("", False)).is_new:
+                problems[cause] = Problem(str(error), any(found))
+    return [*problems.values()]
+
+
+def _unfilled(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    shapes, unfilled = definition.codec.shapes, definition.unfilled_fields(schema)
+    volatile = {name: names for name in unfilled if (names := unfilled[name] & shapes[name].volatile_names)}
+    for name, layouts in stored_layouts(spaces, definition.name, volatile).items():
+        for field in sorted({each for layout in layouts for each in volatile.get(name, set()) - layout}):
+            yield (
+                f"reading a stored {name} outside a command fails until a leader with this code has stored a value for "
+                f"the new field {field}; to avoid that, give it a constant default instead of a factory"
+            )
+
+
+def _unraised_versions(definition: Definition, schema: Schema) -> Iterator[Problem]:
+    """A client knows only the version of the class that it calls, although its arguments may reach nested objects."""
+    raised = {path for path, version in definition.versions.items() if version > schema.versions.get(path, version)}
+    for path in sorted(raised):
+        if (outer := path.rpartition(".")[0]) and outer not in raised:
+            yield Problem(f"the version of {path} was raised, so that of {outer} must be raised, too", True)
+
+
+def _orphaned_attributes(definition: Definition, schema: Schema) -> list[str]:
+    return sorted({*schema.attributes} - {*definition.attributes})
+
+
+def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    for path in _orphaned_attributes(definition, schema):
+        if path.rpartition(".")[0] in definition.classes and record_of(spaces, path) is not None:
+            yield f"attribute {path}"
+    for path in definition.attributes:
+        old, new = record_of(spaces, path), record_of(definition.initial, path)
+        # Only plain values and collections can stand in for each other.
+        if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
+            yield f"{_KINDS.get(old, 'plain value')} {path}"
+    # The schema lists every class that the code could store, but only stored ones matter.
+    lacking = definition.lacking_fields(schema)
+    layouts = stored_layouts(spaces, definition.name, lacking)
+    for name in sorted(lacking.keys() & layouts.keys()):
+        label = name.removeprefix(ENUM_PREFIX)
+        if name not in definition.codec.fields:
+            yield f"class {label} in {definition.name}"
+        else:
+            for field in sorted(lacking[name].intersection(frozenset[str]().union(*layouts[name]))):
+                yield f"field {label}.{field} in {definition.name}"

@@ -1,0 +1,158 @@
+"""Examines encoded values without any class of the application: to display, compare and take stock of them."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from zmqraft.errors import DecodeError
+from zmqraft.replicated.store.codec import layout
+from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS
+
+_SCALAR_KINDS: Final = {kind.header: kind for kind in STANDARD_KINDS if not kind.is_mutable}
+#: For each standard container, the index of the part that has its content.
+_CONTENT: Final = {":bytearray": 0, ":deque": 0, ":Counter": 0, ":OrderedDict": 0, ":defaultdict": 1}
+#: The number of headers that a `Census` skips without parsing. Each one makes its pattern slower to compile.
+_KNOWN_COUNT_MAX: Final = 200
+
+
+def parse(data: bytes) -> Any:
+    """Return a scalar or a `layout.Node`. Raises DecodeError if the data is malformed."""
+    try:
+        cursor = layout.Cursor(data)
+        node = cursor.parse()
+        cursor.finish()
+    except ValueError as error:
+        raise DecodeError(f"cannot decode a value: {error}") from error
+    return node
+
+
+def render(node: Any) -> Any:
+    """Convert a result of `parse` to JSON-compatible data."""
+    if type(node) is bytes or (type(node) is float and not math.isfinite(node)):
+        return repr(node)
+    if type(node) is int and node.bit_length() > 2000:  # Python limits the conversion to decimal digits
+        return hex(node)
+    if type(node) is not layout.Node:
+        return node
+    if node.tag == layout.OBJECT:
+        return _render_object(node.children[0], node.children[1:])
+    items = [render(child) for child in node.children]
+    if node.tag != layout.DICT:
+        return items
+    pairs = [list(pair) for pair in zip(items[::2], items[1::2], strict=True)]
+    if any(isinstance(key, list | dict) for key, _ in pairs):
+        return pairs
+    mapping = {key if type(key) is str else json.dumps(key): value for key, value in pairs}
+    return mapping if len(mapping) == len(pairs) else pairs
+
+
+def _render_object(header: str, parts: list[Any]) -> Any:
+    if header in _SCALAR_KINDS:
+        with suppress(Exception):  # for example, a time zone that this machine lacks
+            return str(_SCALAR_KINDS[header].join(parts))
+    items = [render(part) for part in parts]
+    if _CONTENT.get(header, len(items)) < len(items):
+        return items[_CONTENT[header]]
+    if header.startswith(layout.ENUM_PREFIX) and not any(isinstance(item, list | dict) for item in items):
+        return f"{header[1:]}.{'|'.join(str(item) for item in items if item) or 0}"
+    name, *names = header.split(layout.SEPARATOR)
+    if len(names) != len(items):
+        return {"__class__": name, "parts": items}
+    fields = dict(zip(names, items, strict=True))
+    match fields.pop(layout.MODEL_STATE, None):
+        case [_, extra, private]:
+            for more in (extra, private):
+                fields |= more if isinstance(more, dict) else {}
+    return {"__class__": name, **fields}
+
+
+def canonical(node: Any, defaults: Mapping[str, Mapping[str, bytes]], *, is_ordered: bool = False) -> bytes:
+    """Encode a result of `parse` regardless of the order of keys and fields, and omit the fields with ``defaults``."""
+    if type(node) is not layout.Node:
+        return (hex(node) if type(node) is int else ascii(node)).encode()
+    header = node.children[0] if node.tag == layout.OBJECT else ""
+    name, *names = header.split(layout.SEPARATOR)
+    parts = [canonical(child, defaults, is_ordered=header == ":OrderedDict") for child in node.children]
+    if node.tag == layout.DICT:
+        parts = [key + b":" + value for key, value in zip(parts[::2], parts[1::2], strict=True)]
+    elif header and not header.startswith((layout.STANDARD_PREFIX, layout.ENUM_PREFIX)):
+        fields = dict(zip(names, parts[1:], strict=True))
+        if fields.pop(layout.MODEL_STATE, b"None") != b"None":
+            extra = node.children[1 + names.index(layout.MODEL_STATE)].children[1]
+            fields |= {layout.MODEL_STATE: canonical(extra, defaults)} if extra and extra.children else {}
+        for key, data in defaults.get(name, {}).items():
+            if fields.get(key) == canonical(parse(data), defaults):
+                del fields[key]
+        parts = sorted(key.encode() + b"=" + part for key, part in fields.items())
+    if node.tag in (layout.SET, layout.FROZENSET, layout.DICT) and not is_ordered:
+        parts.sort()
+    return b"%c%a(%b)" % (node.tag, name, b",".join(parts))
+
+
+def unexpected_layouts(names: Iterable[str], headers: Iterable[str], members: Iterable[list[Any]] = ()) -> Any:
+    """Return a pattern that finds each instance of the classes with ``names``, and occasionally other bytes.
+
+    It passes over instances with one of the ``headers``, and enums with one of the ``members``, as `parse` returns
+    them. Unlike parsing, it searches a whole table in milliseconds.
+    """
+    known = [_number(1 + each.count(layout.SEPARATOR)) + _string(each) for each in headers]
+    for parts in members:
+        if all(type(part) is str or part == 0 for part in parts):
+            known.append(_number(len(parts)) + b"".join([_string(part) if part != 0 else b"\0" for part in parts]))
+    skipped, wanted = (b"|".join(map(re.escape, each)) or b"(?!)" for each in (known, [*map(str.encode, names)]))
+    number = rb"[\x80-\xff]{0,3}[\x00-\x7f]"
+    return re.compile(rb"\xac(?!%b)%b(?:[\x80-\x9f]|\xa5%b)(?:%b)" % (skipped, number, number, wanted))
+
+
+def _number(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _number(number >> 7)
+
+
+def _string(text: str) -> bytes:
+    data = text.encode("utf-8", "surrogatepass")
+    return (bytes([layout.SHORT_STR + len(data)]) if len(data) < 32 else b"\xa5" + _number(len(data))) + data
+
+
+class Census:
+    """Collects the fields with which the instances of some classes are stored, and the stored members of enums.
+
+    Attributes:
+        found: By name of a class, the different sets of fields or members. It may also have other classes.
+        pattern: Matches any bytes that contain a value for which `add` would find something new.
+    """
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self.found: dict[str, set[frozenset[str]]] = {}
+        self._names = [*names]
+        self._headers: set[str] = set()
+        self._members: list[list[Any]] = []
+        self.pattern = unexpected_layouts(self._names, ())
+
+    def add(self, data: bytes) -> bool:
+        """Add the instances in a value, and return whether that has changed ``found``. Raises DecodeError."""
+        count, is_new = len(self._headers) + len(self._members), False
+        pending = [parse(data)]
+        while pending:
+            if type(node := pending.pop()) is not layout.Node:
+                continue
+            pending += node.children
+            if node.tag != layout.OBJECT:
+                continue
+            name, *names = node.children[0].split(layout.SEPARATOR)
+            if not name.startswith(layout.ENUM_PREFIX):
+                self._headers.add(node.children[0])
+            else:
+                names = [part for part in node.children[1:] if type(part) is str]
+                if node.children not in self._members and len(self._members) < _KNOWN_COUNT_MAX:
+                    self._members.append(node.children)
+            layouts, fields = self.found.setdefault(name, set()), frozenset(names) - {layout.MODEL_STATE}
+            is_new |= fields not in layouts
+            layouts.add(fields)
+        if len(self._headers) + len(self._members) > count and len(self._headers) < _KNOWN_COUNT_MAX:
+            self.pattern = unexpected_layouts(self._names, self._headers, self._members)
+        return is_new
