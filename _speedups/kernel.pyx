@@ -30,6 +30,7 @@ cdef enum:
     NUMBER_SIZE = 6
     SIZE_MAX_BYTES = 8 * 1024 * 1024
     SPLICE_SIZE_MIN = 512
+    CACHED_COUNT_MAX = 65536
     # Compiled code never releases the GIL by itself, so a loop runs Python code after this many items.
     CHUNK = 256
 
@@ -195,7 +196,7 @@ cdef class Items:
         else:
             value = owner.decode_item(self.path, key, data)
         if self.is_private:
-            self.touched[key], self.records[key] = value, data
+            self.touch(key, value, data)
         return value
 
     def set(self, bytes key not None, value):
@@ -209,7 +210,7 @@ cdef class Items:
                 self.added = [key]
             else:
                 self.added.append(key)
-        self.touched[key], self.records[key] = value, data
+        self.touch(key, value, data)
 
     def delete(self, bytes key not None):
         """Delete an item without decoding it, and return whether it existed."""
@@ -225,17 +226,27 @@ cdef class Items:
         self.stored = write(self.space, key, None, 0)
         return True
 
+    cdef inline int touch(self, bytes key, value, bytes data) except -1:
+        self.touched[key] = value
+        if len(self.records) < CACHED_COUNT_MAX:
+            self.records[key] = data
+        return 0
+
+    cdef inline bytes touched_record(self, bytes key):
+        data = self.records.get(key)
+        return read(self.stored, key) or UNWRITTEN if data is None else data
+
     cdef bytes record_to_change(self, bytes key):
         owner = self.owner
         if isinstance(owner, TransactionBase):
             (<TransactionBase> owner).check(self.path)
         elif owner is not None:
             owner.writable(self.path, "")
-        cdef bytes data = self.records.get(key)
-        if data is None:
-            data = read(self.stored, key)
-            if data and isinstance(owner, TransactionBase) and memchr(<char *> data, OBJECT, len(data)):
-                (<TransactionBase> owner).scope.unread.append(data)
+        if key in self.touched:
+            return self.touched_record(key)
+        cdef bytes data = read(self.stored, key)
+        if data and isinstance(owner, TransactionBase) and memchr(<char *> data, OBJECT, len(data)):
+            (<TransactionBase> owner).scope.unread.append(data)
         return data
 
 
@@ -401,7 +412,7 @@ cdef class TransactionBase:
         for key in items.deleted or ():
             self.put(path, key, None)
         for key, value in items.touched.items():
-            old = items.records[key]
+            old = items.touched_record(key)
             data = self.encode(value, old or None, path, key)
             if data != old:
                 self.write(path, key, data)

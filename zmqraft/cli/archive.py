@@ -175,7 +175,7 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
             term, payload = value
             before, store = store, entries.apply(store, term, payload)
             if (entry := entries.assemble(before.fragments, payload)[1]) is not None:
-                yield Step(before, entries.decode(entry)[1], store)
+                yield Step(before, [*entries.decode(entry)[1]], store)
             value = next(values, None)
     except (ReplicaFailedError, ValueError, TypeError, msgpack.UnpackException) as error:
         raise CorruptionError(f"{name} is invalid: {error}") from error

@@ -468,8 +468,6 @@ class Executor:
             context = self._context(_CLUSTER, versioning)
             transaction = Transaction(definitions[name], self._spaces, context, self._revision + 1)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
-            # The thread of an aborted upgrade may never get to this.
-            migration.resume_collector(transaction)
             if outcome.error is None:
                 self._commit(transaction, outcome.record)
             else:

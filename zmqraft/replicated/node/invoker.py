@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dis
+import gc
 import logging
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -35,6 +37,10 @@ _SERIES_SECONDS: Final = 0.002
 #: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
 _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
+
+#: The ids of the transactions for which the garbage collector is disabled. A process can have several peers.
+_uncollected: set[int] = set()
+_collector_lock: Final = threading.Lock()
 
 
 @dataclass(slots=True)
@@ -113,8 +119,10 @@ class Invoker:
         timeout = limits.upgrade_timeout if is_bulk else limits.command_timeout
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
-        started_at = now()
-        ending = yield Job(partial(self._run_transaction, name, transaction, function, args, is_bulk), timeout)
+        started_at, job = now(), partial(self._run_transaction, name, transaction, function, args, is_bulk)
+        if transaction.context.versioning.is_upgrade:
+            job = partial(_without_collector, transaction, job, 2 * timeout)
+        ending = yield Job(job, timeout)
         return self._conclude(name, transaction, ending, now() - started_at, is_bulk, is_suspect)
 
     def transact_series(
@@ -167,7 +175,9 @@ class Invoker:
     ) -> Outcome:
         if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
-        transaction.close()
+        # The thread of an aborted upgrade is still releasing its values.
+        if not transaction.context.versioning.is_upgrade:
+            transaction.close()
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), message)
@@ -187,7 +197,7 @@ class Invoker:
             result = _encode_result(transaction.scope, name, transaction.run(function, args))
             if not transaction.writes:
                 return Outcome(result)
-            record = transaction.pack(name)
+            record = transaction.pack_in_parts(name) if is_bulk else transaction.pack(name)
             if (size := len(record) + len(result)) > size_max:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
@@ -280,6 +290,32 @@ class Invoker:
             return
         self._causes[name] = cause
         logger.warning("%s: %s took %.0f ms, which delays all other commands: %s", self._id, name, seconds * 1e3, cause)
+
+
+def _without_collector(transaction: Transaction, job: Callable[[], Outcome], seconds_max: float) -> Outcome:
+    """An upgrade keeps every value that it reads. With millions of them, a collection holds the GIL for seconds."""
+    # An aborted upgrade may be stuck in a blocking call for good.
+    fallback = threading.Timer(seconds_max, _resume_collector, [transaction])
+    fallback.daemon = True
+    fallback.start()
+    try:
+        with _collector_lock:
+            if _uncollected or gc.isenabled():
+                _uncollected.add(id(transaction))
+                gc.disable()
+        return job()
+    finally:
+        while transaction.writes:
+            del transaction.writes[-1024:]
+        _resume_collector(transaction)
+        fallback.cancel()
+
+
+def _resume_collector(transaction: Transaction) -> None:
+    with _collector_lock:
+        if _uncollected == {id(transaction)}:
+            gc.enable()
+        _uncollected.discard(id(transaction))
 
 
 def _is_deliberate(trace: TracebackType | None) -> bool:

@@ -6,8 +6,6 @@ leader starts over from whatever was committed.
 
 from __future__ import annotations
 
-import gc
-import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
@@ -35,10 +33,6 @@ from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decod
 
 #: The number of records that one step converts or rewrites.
 _CHUNK: Final = 500
-
-#: The ids of the upgrades that have disabled the garbage collector.
-_uncollected: set[int] = set()
-_collector_lock: Final = threading.Lock()
 
 Spaces = Callable[[], Mapping[str, Space]]
 
@@ -153,28 +147,13 @@ def _upgrade(definition: Definition, transaction: Transaction) -> None:
                 transaction.draft(path).upgrade(before.versions[path])
 
     _introduce(definition, transaction)
-    # The transaction keeps every value that it reads. With millions of them, a collection holds the GIL for seconds.
-    with _collector_lock:
-        if _uncollected or gc.isenabled():
-            _uncollected.add(id(transaction))
-            gc.disable()
     try:
         transaction.run(run)
     finally:
-        transaction.close()
-        transaction.scope.release()
-        resume_collector(transaction)
+        transaction.release()
     _write_schema(transaction, definition.name, _upgraded(definition, transaction.spaces))
     if errors := compatibility.unreadable(definition, transaction.spaces):
         raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
-
-
-def resume_collector(transaction: Transaction) -> None:
-    """Enable the garbage collector if it was disabled only for this transaction."""
-    with _collector_lock:
-        if _uncollected == {id(transaction)}:
-            gc.enable()
-        _uncollected.discard(id(transaction))
 
 
 def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Iterator[Step]:

@@ -30,6 +30,8 @@ _MARKER: Final = b"\xc1"
 #: Stands for the record of a new item until the transaction ends and encodes it.
 _UNWRITTEN: Final = b""
 _SIMPLE_LENGTH_MAX: Final = 1024
+#: The number of records that a collection caches. Growing or freeing a huge dict would hold the GIL for too long.
+_CACHED_COUNT_MAX: Final = 65_536
 _MASK: Final = 2**32 - 1
 
 
@@ -90,7 +92,7 @@ class Items:
         self.path = path
         #: The values that were read or assigned. New keys are in insertion order.
         self.touched: dict[bytes, Any] = {}
-        # Their stored records. With a pair per item, a large scan would keep the garbage collector busy.
+        # Their stored records, up to a limit. With a pair per item, a large scan would keep the garbage collector busy.
         self._records: dict[bytes, bytes] = {}
         # Whether values are private copies, which the caller may mutate and which must therefore be kept.
         self._is_private = is_private
@@ -123,7 +125,7 @@ class Items:
             return default
         value = self.owner.decode_item(self.path, key, data)
         if self._is_private:
-            self.touched[key], self._records[key] = value, data
+            self._touch(key, value, data)
         return value
 
     def set(self, key: bytes, value: Any) -> None:
@@ -133,7 +135,7 @@ class Items:
                 self._space = write_record(self.space, key, _UNWRITTEN, 0)
             else:
                 self._added.append(key)
-        self.touched[key], self._records[key] = value, data or _UNWRITTEN
+        self._touch(key, value, data or _UNWRITTEN)
 
     def delete(self, key: bytes) -> bool:
         """Delete an item without decoding it, and return whether it existed."""
@@ -146,10 +148,18 @@ class Items:
         self._space = write_record(self.space, key, None, 0)
         return True
 
+    def _touch(self, key: bytes, value: Any, data: bytes) -> None:
+        self.touched[key] = value
+        if len(self._records) < _CACHED_COUNT_MAX:
+            self._records[key] = data
+
+    def _touched_record(self, key: bytes) -> bytes:
+        return self._records[key] if key in self._records else read_record(self._space, key) or _UNWRITTEN
+
     def _record_to_change(self, key: bytes) -> bytes | None:
         transaction = None if self.owner is None else self.owner.writable(self.path, "")
-        if key in self._records:
-            return self._records[key]
+        if key in self.touched:
+            return self._touched_record(key)
         if (data := read_record(self._space, key)) and transaction is not None and OBJECT in data:
             transaction.scope.unread.append(data)
         return data
@@ -261,6 +271,6 @@ class TransactionBase:
         for key in items._deleted:
             self.put(items.path, key, None)
         for key, value in items.touched.items():
-            old = items._records[key]
+            old = items._touched_record(key)
             if (data := self._encode(value, old or None, items.path, key)) != old:
                 self.put(items.path, key, data)

@@ -86,10 +86,10 @@ def assemble(fragments: tuple[bytes, ...], data: bytes) -> tuple[tuple[bytes, ..
     return ((), b"".join(fragments)) if data[len(FRAGMENT_MAGIC)] & _LAST else (fragments, None)
 
 
-def decode(data: bytes) -> tuple[Header, list[Committed]]:
+def decode(data: bytes) -> tuple[Header, Iterator[Committed]]:
     """Decode an entry that starts with `MAGIC`. Raises ValueError or TypeError if it is malformed."""
     header, transactions = _unpack(data)
-    return header, [tuple.__new__(Committed, each) for each in transactions]
+    return header, (tuple.__new__(Committed, each) for each in transactions)
 
 
 def _unpack(data: bytes) -> tuple[Header, Iterator[Any]]:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
+import msgpack
+
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.codec import Versioning
@@ -25,6 +27,8 @@ from zmqraft.replicated.store.schema import Definition, stored_version
 COLLECTIONS: Final[dict[bytes, Any]] = {TABLE: Table, QUEUE: Queue}
 #: A timer id consists of the revision and a counter with this many bits.
 _TIMER_BITS: Final = 24
+#: The number of writes in each part of a migration's transaction.
+_PART_LENGTH: Final = 10_000
 
 
 @dataclass(slots=True)
@@ -78,6 +82,25 @@ class Transaction(TransactionBase, WriteSet):
         """Return the number of touched items and the path of the collection with the most."""
         collections = [items_of(value) for _, data, value in self._loaded.copy().values() if data in COLLECTIONS]
         return max(((len(items.touched), items.path) for items in collections), default=(0, ""))
+
+    def release(self) -> None:
+        """Close the transaction, and free its values in small steps. Millions at once would hold the GIL too long."""
+        values = [value for draft in self.drafts.values() for value in attributes_of(draft).values()]
+        values += [value for _, _, value in self._loaded.values()]
+        self.close()
+        for items in [items_of(value) for value in values if type(value) in (Table, Queue)]:
+            # The application may still have a collection that it has created itself.
+            while items.owner is self and items.touched:
+                items.touched.popitem()
+        self.scope.release()
+
+    def pack_in_parts(self, name: str) -> bytes:
+        """Like `pack`, but as several transactions with one revision, so that no step holds the GIL for long."""
+        parts, writes = [], self.writes
+        while writes:
+            parts.append(msgpack.packb((self.revision, self.context.caller_name, name, writes[-_PART_LENGTH:])))
+            del writes[-_PART_LENGTH:]
+        return b"".join(reversed(parts))
 
     # --- for drafts and collections -----------------------------------------------------------------------------------
 
