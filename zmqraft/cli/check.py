@@ -70,8 +70,11 @@ def _findings(catalog: Catalog, store: Store) -> tuple[list[str], list[str]]:
         return [each.text for each in report.errors], report.warnings
     leader = InlineLeader("check", catalog, ObjectLimits(), store, store.time_us)
     # The findings repeat what the leader would log.
-    logging.getLogger("zmqraft").setLevel(logging.CRITICAL)
-    leader.run()
+    logging.disable(logging.ERROR)
+    try:
+        leader.run()
+    finally:
+        logging.disable(logging.NOTSET)
     if failures := leader.executor.failures:
         return [*failures.values()], report.warnings
     orphans = compatibility.check(catalog, leader.store, expects_all_objects=True).orphans

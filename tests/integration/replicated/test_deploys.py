@@ -3,14 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+import re
+import sys
+import types
+from dataclasses import make_dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import SECRET, Cluster
-from support.local_cluster import admitted
-from zmqraft import CommandError, ConfigurationError, Replicated, RequestTimeoutError, command, query
+from support.local_cluster import admitted, wait_for
+from zmqraft import (
+    Client,
+    CommandError,
+    ConfigurationError,
+    KeyValue,
+    Replicated,
+    RequestTimeoutError,
+    SchemaError,
+    Table,
+    command,
+    query,
+)
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.builder import open_log, open_persistence
@@ -146,9 +162,99 @@ def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
     client.apply(Old.add)
     deploy(single, Upgraded)
     deploy(single, Old)
-    with pytest.raises(CommandError, match="older than the data of Counter"):
-        client.apply(Old.add)
-    assert (single.objects["a"]["Counter"].version, single.objects["a"]["Counter"].total) == (2, 100)
+    with pytest.raises(SchemaError, match="older than the data of Counter"):
+        client.apply(Upgraded.add)
+    assert single.objects["a"]["Counter"].version == 2
+
+
+class Prices(Replicated):
+    def __init__(self) -> None:
+        self.prices = Table({"tea": 2})
+
+    @command
+    def put(self, price: int) -> int:
+        self.prices["tea"] = price
+        return price
+
+    @query
+    def get(self) -> int:
+        return self.prices["tea"]
+
+
+class PricesInCents(Prices):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        self.prices["tea"] *= 100
+
+
+def test_old_caller_is_refused_after_upgrade_except_for_retries(single: Cluster) -> None:
+    deploy(single, Prices)
+    client, observer = single.client().options(object="Counter"), single.observer({"Counter": (old := Prices())})
+    watch = client.watch(Prices, "prices")
+    assert next(watch).value == 2
+    assert client.options(idempotency_key="first").apply(Prices.put, 3) == next(watch).value == 3
+    deploy(single, PricesInCents)
+    observer.refresh()
+    for call in (
+        *(lambda: client.apply(Prices.put, 4), lambda: observer.apply(old.put, 4)),
+        *(lambda: client.query(Prices.get), old.get, lambda: old.prices, lambda: next(watch)),
+    ):
+        with pytest.raises(SchemaError, match=r"Counter was upgraded to version 2, but .* has version 1"):
+            call()
+    assert client.options(idempotency_key="first").apply(Prices.put, 3) == 3
+    assert client.query(PricesInCents.get) == 300
+
+
+def user_class(*fields: Any) -> type:
+    return make_dataclass("User", ["name", *fields])
+
+
+def test_client_reads_recorded_default_whichever_code_leads(single: Cluster) -> None:
+    first, second, third = user_class(), user_class(("plan", str, "free")), user_class(("plan", str, "pro"))
+    peer, kv = single.start(KeyValue, types=[first])
+    peer.apply(kv.put, "ada", first("Ada"))
+    client = single.enter_context(Client(single.urls, types=[third], **single.options()))
+    for code in (second, third, first):
+        single.start(KeyValue, types=[code])
+        assert client.query(KeyValue.get, "ada") == next(KeyValue.watch(client)).value == third("Ada", "free")
+
+
+@pytest.mark.parametrize("ids", ["a", "abc"])
+def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str) -> None:
+    old, new = user_class(), user_class("email")
+    with Cluster(tmp_path, ids) as cluster:
+        peer, kv = cluster.start(KeyValue, types=[old])
+        peer.apply(kv.put, "ada", old("Ada"))
+        peer.close()
+        # The second attempt shows that the first has not recorded its field.
+        for _ in range(2):
+            with pytest.raises(SchemaError, match=r"nothing was changed.*'ada'.*User has no field email"):
+                cluster.peer("a", KeyValue(), types=[new]).start()
+        peer, kv = cluster.start(KeyValue, "a", types=[new], wait=False)
+        wait_for(lambda: cluster.raft("a").error and peer._node.error, "the peer to stop")
+        with pytest.raises(SchemaError):
+            peer.apply(kv.put, "bob", 1)
+        _, kv = cluster.start(KeyValue, "a", types=[old])
+        assert kv["ada"] == old("Ada")
+        with pytest.raises(SchemaError, match="User has no field email"):
+            cluster.observer(KeyValue(), types=[new])
+
+
+def test_documented_migration_serves_every_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[3] / "docs/deploys.md").read_text(encoding="utf-8")
+    _, old, new = modules = [types.ModuleType(f"version{number}") for number in range(3)]
+    for module, source in zip(modules, re.findall(r"```python\n(.*?)\noffice = ", page, re.DOTALL), strict=True):
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        exec(source, vars(module))
+    peer, office = cluster.start(old.BoxOffice)
+    peer.apply(office.sell, "A2", "Bob")
+    for count in (1, 2, 3):
+        cluster.start(new.BoxOffice, "abc"[count - 1])
+        for peer_id in "abc"[:count]:
+            assert (cluster.objects[peer_id].owner_of("A2"), cluster.objects[peer_id].cents()) == ("Bob", 1200)
+    wait_for(lambda: cluster.objects["a"].version == 2, "the upgrade")
+    assert (cluster.objects["a"].owner_of("A2"), cluster.objects["a"].cents()) == ("Bob", 1200)
 
 
 @pytest.mark.parametrize(
@@ -167,13 +273,14 @@ def test_rename_is_reported_at_startup(
     assert single.objects["a"]["Counter"].total == 1
 
 
-def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster) -> None:
+@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x02"])
+def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic: bytes) -> None:
     directory = single.directory / "a"
     peers = (PeerAddress("a", single.urls["a"]),)
     settings = admitted(Settings(id="a", peers=peers, secret=SECRET.encode(), data=DataSettings(directory)))
     with contextlib.closing(open_log(settings)) as log, contextlib.closing(open_persistence(settings)) as state:
         state.update_vote(1, "a")
-        call = b"\xc1\x01\x94\xabCounter.add\x00\xc4\x01\x80\x80"
+        call = magic + b"\x94\xabCounter.add\x00\xc4\x01\x80\x80"
         log.append(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, new_request_id(), call)]))
         log.sync()
 

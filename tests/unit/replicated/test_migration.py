@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import enum
 import functools
+import gc
 from collections import deque
 from collections.abc import Callable
 from dataclasses import field, make_dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
@@ -16,13 +17,14 @@ from hypothesis import strategies as st
 
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
-from zmqraft.errors import CommandError, SchemaError
+from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
 from zmqraft.replicated import Queue, Table, unknown_fields
+from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.executor import Proposal, Request
-from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession
-from zmqraft.replicated.store import timers
+from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession, decode_result
+from zmqraft.replicated.store import schema, timers
 from zmqraft.replicated.store.records import Store, WriteSet
 
 
@@ -45,6 +47,17 @@ def hold(*fields: Any) -> type:
 
 def orphans(objects: Any, store: Store, *types: type) -> list[str]:
     return compatibility.check(catalog_of(objects, types), store, expects_all_objects=True).orphans
+
+
+def report(code: Any, store: Store, *types: type) -> compatibility.Report:
+    return compatibility.check(catalog_of(code, types), store, expects_all_objects=True)
+
+
+def call(leader: Leader, code: Any, cls: type, *args: Any, key: str | None = None) -> Any:
+    """Call ``App.run`` from a process that has another version of a value class."""
+    definition = catalog_of(code, [cls]).definitions["App"]
+    callee = Callee.of("App.run", code.run.method, definition.codec, definition.versions)
+    return decode_result(definition.codec, leader.call(callee.invocation(args, {}, key and hash_key(key), 2**20)))
 
 
 # --- without an upgrade -----------------------------------------------------------------------------------------------
@@ -196,6 +209,120 @@ def test_old_code_never_drops_new_field() -> None:
     assert code.seats == {2: new("bob", True)}
 
 
+def test_editing_a_default_changes_no_stored_value() -> None:
+    store = stored(first := hold("user"), seats=Table({1: first("ada")}))
+    store = Leader(app(seats=Table()), store, types=[hold("user", ("paid", bool, False))]).store
+    for last in (hold("user", ("paid", bool, True)), hold("user", "paid")):
+        leader = Leader(code := app(run=lambda self: self.seats[1].paid, seats=Table()), store, types=[last])
+        assert (code.seats[1].paid, leader.apply(code.run)) == (False, False)
+
+
+#: In a list, because a class in this module would clash with its other versions.
+OLD_HOLDS = [hold("user"), NamedTuple("Hold", [("user", str)])]
+
+
+@pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
+@pytest.mark.parametrize("is_leader_old", [False, True])
+@pytest.mark.parametrize("plain", [False, True])
+def test_old_caller_inserts_but_never_resets_new_field(old: type, is_leader_old: bool, plain: bool) -> None:
+    def run(self: Any, key: int, value: Any) -> None:
+        if plain:
+            setattr(self, f"seat{key}", value)
+        else:
+            self.seats[key] = value
+
+    new = hold("user", ("paid", bool, False))
+    store = stored(new, seats=Table({1: new("ada", True), 2: new("bob")}), seat1=new("ada", True), seat2=new("bob"))
+    leader = Leader(app(run=run), store, types=[old if is_leader_old else new])
+    with pytest.raises(SchemaError, match="would drop the stored field 'paid' of a Hold"):
+        call(leader, app(run=run), old, 1, old("eve"))
+    for key in (2, 3):
+        call(leader, app(run=run), old, key, old("eve"))
+    call(leader, app(run=run), new, 1, new("eve", False))
+
+
+@pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
+def test_old_leader_passes_on_new_field(old: type) -> None:
+    def run(self: Any, job: Any = None, delay: Any = None) -> Any:
+        if delay is not None:
+            return self.call_later(delay, self.run, job).id
+        return self.jobs.popleft() if job is None else self.jobs.append(job)
+
+    new = hold("user", ("paid", bool, False))
+    leader = Leader(app(run=run, jobs=Queue()), types=[old])
+    call(leader, app(run=run), new, new("ada", True), 1)
+    leader.pass_time(1)
+    if issubclass(old, tuple):
+        with pytest.raises(SchemaError, match="'paid' of a Hold, which the caller does not have"):
+            call(leader, app(run=run), old)
+    assert call(leader, app(run=run), new) == new("ada", True)
+
+
+def test_new_caller_gets_no_default_for_field_that_old_leader_has_left_out() -> None:
+    def run(self: Any) -> Any:
+        return replace(self.seats[1], user="***")
+
+    old, new = hold("user"), hold("user", ("paid", bool, False))
+    leader = Leader(app(run=run), stored(new, seats=Table({1: new("ada", True)})), types=[old])
+    assert call(leader, app(run=run), old) == old("***")
+    with pytest.raises(DecodeError, match=r"has succeeded.*older code, which has left out the field paid"):
+        call(leader, app(run=run), new)
+
+
+def test_retry_matches_after_deploy() -> None:
+    def before(self: Any, payment: Any, details: Any) -> int:
+        return self.revision
+
+    def after(self: Any, payment: Any, details: Any, memo: str = "") -> int:
+        return self.revision
+
+    old, new = hold("user"), hold("user", ("paid", bool, False))
+    first = call(
+        leader := Leader(app(run=before), types=[old]), app(run=before), old, old("ada"), {1: 1, 2: 2}, key="k"
+    )
+    for each in (leader, Leader(app(run=after), leader.store, types=[new])):
+        assert call(each, app(run=after), new, new("ada"), {2: 2, 1: 1}, "", key="k") == first
+        for arguments in (
+            (new("ada", True), {1: 1, 2: 2}),
+            (new("ada"), {1: 2, 2: 1}),
+            (new("ada"), {1: 1, 2: 2}, "x"),
+        ):
+            with pytest.raises(IdempotencyKeyError):
+                call(each, app(run=after), new, *arguments, key="k")
+
+
+@pytest.mark.parametrize(
+    ("old", "value", "new", "cause"),
+    [
+        (hold("user"), lambda cls: cls("ada"), hold("user", "email"), "Hold has no field email"),
+        (hold("user"), lambda cls: cls("ada"), make_dataclass("Booking", ["user"]), "the class 'Hold' is unknown"),
+        (enum.Enum("Size", "S L"), lambda cls: cls.L, enum.Enum("Size", "S XL"), "Size has no member 'L'"),
+    ],
+    ids=["required field", "renamed class", "renamed member"],
+)
+def test_check_refuses_new_code_but_not_a_rollback(old: Any, value: Any, new: Any, cause: str) -> None:
+    before = stored(old, seats=Table({0: "Hold", 1: [value(old)]}))
+    with pytest.raises(SchemaError, match=rf"App\.seats\[1\].*{cause}"):
+        report(app(seats=Table()), before, new).verify()
+    # Nothing is certain to fail if no such value is stored or read, or if an upgrade is coming.
+    assert not report(app(seats=Table()), stored(old, seats=Table()), new).errors
+    assert not report(app(), before, new).errors
+    errors, (warning,), _ = report(app(2, seats=Table()), before, new)
+    assert (errors, cause in warning) == ([], True)
+    leader = Leader(
+        code := app(run=lambda self: self.seats.update({1: value(old)})), stored(new, seats=Table()), types=[old]
+    )
+    leader.apply(code.run)
+    (rollback := report(app(seats=Table()), leader.store, new)).verify()
+    assert cause in rollback.errors[0].text
+
+
+def test_check_warns_about_volatile_default() -> None:
+    store = stored(old := hold("user"), seats=Table({1: old("ada")}))
+    errors, (warning,), _ = report(app(seats=Table()), store, hold("user", ("code", Any, field(default_factory=uuid4))))
+    assert (errors, "the new field code" in warning) == ([], True)
+
+
 def test_reports_only_orphans_that_hold_data() -> None:
     old, unused, gone = hold("user"), make_dataclass("Unused", ["name"]), make_dataclass("Gone", [])
     store = stored(old, unused, gone, seats=Table({1: old("ada")}), other=gone(), inner=app(size=1))
@@ -258,6 +385,60 @@ def test_upgrade_renames_attribute_and_field() -> None:
     assert [*code.holds.items()] == [(2, new("ada")), (1, new("bob"))]
     assert "App.seats" not in store.spaces
     assert b"user" not in b"".join(data for _, data in store.space("App.holds").items())
+
+
+def test_finished_upgrade_leaves_nothing_to_search_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    def upgrade(self: Any, _: int) -> None:
+        self.seats[1].user_id = unknown_fields(self.seats[1])["user"]
+
+    old, new = hold("user"), hold("user_id")
+    store = stored(old, make_dataclass("Unused", []), seats=Table({1: old("ada")}))
+    store = Leader(app(2, upgrade, seats=Table()), store, types=[new]).store
+    searched: list[object] = []
+    monkeypatch.setattr(schema.tree, "leaves", lambda records: searched.append(records) or ())
+    assert report(app(2, seats=Table()), store, new) == ([], [], [])
+    assert not Leader(app(2, seats=Table()), store, types=[new]).proposals
+    assert store.space("App.seats").records not in searched
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> None:
+    def upgrade(self: Any, _: int) -> None:
+        states.append(gc.isenabled())
+        # More items than a collection caches records for.
+        for key, value in self.rows.items():
+            self.rows[key] = value + key % 2
+        assert not fails
+
+    states: list[bool] = []
+    leader = Leader(code := app(2, upgrade), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
+    assert (states, gc.isenabled(), sum(code.rows.values())) == ([False], True, 0 if fails else 35_000)
+    assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5002, 10_000, 10_000, 10_000])
+
+
+def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
+    def run(self: Any, order: Any = None) -> Any:
+        if order is None:
+            self.call_later(1, self.run, old(12))
+            return old(12)
+        self.orders.append(order)
+
+    old, new = hold("dollars"), hold(("cents", int, 0))
+    leader = Leader(code := app(run=run, orders=[]), types=[old])
+    leader.apply(code.run, key="k")
+    with pytest.raises(SchemaError, match=r"has the field Hold\.cents instead of dollars"):
+        call(Leader(app(run=run), leader.store, types=[hold(("dollars", int, 0))]), app(2, run=run), new, new(1200))
+    leader = Leader(code := app(2, run=run, orders=[]), leader.store, types=[new])
+    leader.pass_time(2)
+    assert (code.orders, leader.store.space(timers.TIMERS).length) == ([], 1)
+    assert call(leader, app(run=run), old, key="k") == old(12)
+    with pytest.raises(DecodeError, match=r"has succeeded.*left out the field cents"):
+        leader.apply(code.run, key="k")
+
+
+def test_version_of_nested_object_requires_that_of_outer_one() -> None:
+    with pytest.raises(SchemaError, match=r"App\.inner was raised, so that of App must be"):
+        report(app(inner=app(2)), stored(inner=app())).verify()
 
 
 def test_forgotten_rename_keeps_field_and_reports_it() -> None:

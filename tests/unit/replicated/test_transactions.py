@@ -6,6 +6,7 @@ import contextvars
 import copy
 import functools
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -48,6 +49,10 @@ class App(Replicated):
     @command
     def run(self) -> Any:
         return _body(self)
+
+    @query
+    def read(self, body: Callable[[Any], Any]) -> Any:
+        return body(self)
 
     @query
     def read_twice(self, between: Callable[[], object]) -> tuple[int, int]:
@@ -348,6 +353,39 @@ def test_deep_copy_of_view_is_a_plain_object(lab: Lab) -> None:
 def test_iteration_is_not_disturbed_by_commits(lab: Lab) -> None:
     lab.run("self.table = Table({1: 1, 2: 2})")
     assert [(lab.run("self.table.clear()"), item)[1] for item in lab.app.table.items()] == [(1, 1), (2, 2)]
+
+
+def test_query_sees_exact_types() -> None:
+    Leader(app := App())
+    types = app.read(lambda self: [type(each) for each in (self.value, self.table["a"], self.queue[0].tags)])
+    assert types == [list, Row, list]
+    app.read(lambda self: self.value).append(2)
+    assert app.value == [1]
+    with pytest.raises(TypeError, match="read-only"):
+        app.read(lambda self: self.table)["a"].tags.clear()
+
+
+@pytest.mark.parametrize("count", [0, 5000])
+@pytest.mark.parametrize(
+    ("body", "place"),
+    [(lambda self: self.value.append(2), r"App\.value"), (lambda self: self.table["a"].tags.clear(), r"table\['a'\]")],
+)
+def test_query_that_modifies_a_value_raises(body: Callable[[App], Any], place: str, count: int) -> None:
+    app = App()
+    app.queue.extend([] for _ in range(count))
+    Leader(app)
+    with pytest.raises(TypeError, match=f"{place} is read-only outside a command"):
+        app.read(lambda self: (body(self), [*self.queue]))
+    assert (app.value, app.table["a"]) == ([1], Row(["x"]))
+
+
+def test_query_may_read_missing_key_of_defaultdict() -> None:
+    app = App()
+    app.value = defaultdict(list)
+    Leader(app)
+    assert app.read(lambda self: self.value["a"]) == []
+    with pytest.raises(TypeError, match="read-only"):
+        app.read(lambda self: self.value["a"].append(1))
 
 
 def test_query_reads_one_revision(lab: Lab) -> None:

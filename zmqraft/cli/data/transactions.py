@@ -31,7 +31,7 @@ class TransactionDecoder:
                 return {"fragment": len(data)}
             if not entry.startswith(entries.MAGIC):
                 raise ValueError("not an entry of replicated objects")
-            header, (*committed,) = entries.decode(entry)
+            header, committed = entries.decode(entry)
             transactions = [
                 {"revision": revision, "caller": str(caller), "command": str(name), "writes": [*map(_write, writes)]}
                 for revision, caller, name, writes in committed

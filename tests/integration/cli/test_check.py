@@ -1,0 +1,72 @@
+"""``zmqraft check`` against a cluster and a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.command import free_ports, run_command, write_config
+from support.process import ZMQRAFT, Process
+
+APP = """
+from dataclasses import dataclass
+from zmqraft import Replicated, Table, command, unknown_fields
+
+@dataclass
+class Hold:
+    user: str
+
+class Office(Replicated):
+    def __init__(self):
+        self.seats = Table({"A1": Hold("ada")})
+"""
+REQUIRED = APP.replace("user: str", "user: str\n    email: str").replace('"ada"', '"ada", ""')
+UPGRADE = """
+    version = 2
+    def upgrade(self, old_version):
+        self.seats["A1"].email = unknown_fields(self.seats["A1"]).%s("email")
+"""
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    url, directory = f"tcp://127.0.0.1:{free_ports(1)[0]}", tmp_path_factory.mktemp("office")
+    path = write_config(directory, [["1", url]], secret="office")
+    (directory / "office.py").write_text(APP)
+    with Process(*ZMQRAFT, "run", "--object", f"{directory}/office.py:Office", "-c", path, "1") as process:
+        assert process.readline() == url
+        assert run_command("backup", "-c", path, directory / "backup").returncode == 0
+        yield path
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "status", "text"),
+    [
+        (APP, ["--strict"], 0, "ok: the code fits the data"),
+        (
+            REQUIRED,
+            [],
+            1,
+            "error: cannot read Office.seats['A1']: cannot decode a value: a stored Hold has no field email",
+        ),
+        (REQUIRED + UPGRADE % "get", [], 0, "warning: until the upgrade has committed"),
+        (REQUIRED + UPGRADE % "pop", [], 1, "error: Office.upgrade failed, and changed nothing: KeyError"),
+        (APP.replace("seats", "holds"), ["--strict"], 1, "warning: the code lacks the stored attribute Office.seats"),
+    ],
+    ids=["same", "required field", "upgrade", "failing upgrade", "renamed attribute"],
+)
+def test_check(config: Path, tmp_path: Path, source: str, options: list[str], status: int, text: str) -> None:
+    # The command runs in this process, so each version needs a module of its own.
+    (tmp_path / f"{tmp_path.name}.py").write_text(source)
+    data = ["--backup", config.parent / "backup"] if status else ["-c", config]
+    result = run_command("check", f"Office={tmp_path.name}:Office", "--app-dir", tmp_path, *data, *options)
+    assert (result.returncode, result.stderr) == (status, b"")
+    assert result.stdout.decode().startswith(text)
+
+
+def test_refuses_backup_of_earlier_build(config: Path, tmp_path: Path) -> None:
+    (tmp_path / "old").write_bytes((config.parent / "backup").read_bytes().replace(b"backup 2", b"backup 1", 1))
+    result = run_command("check", f"{config.parent}/office.py:Office", "--backup", tmp_path / "old")
+    assert (result.returncode, b"from an earlier build" in result.stderr) == (1, True)
