@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import make_dataclass
 from random import Random
 from typing import Any
 
 import pytest
 
-from zmqraft import KeyValue, LeaseLostError
+from support.executors import Leader
+from zmqraft import DecodeError, KeyValue, LeaseLostError
 from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.testing.replicas import SimulatedPeer
 
 
@@ -111,3 +114,26 @@ def test_behaves_like_dict(peer: SimulatedPeer, kv: KeyValue, seed: int) -> None
             if matches:
                 expected.pop(key, None)
         assert kv.scan().items == [(key, *expected[key]) for key in sorted(expected)]
+
+
+def test_undecodable_value_can_be_replaced_deleted_and_expired() -> None:
+    gone = make_dataclass("Gone", ["number"])
+    old = Leader(kv := KeyValue(), types=[gone])
+    locks: Any = old.view.instance(LOCKS)
+    old.apply(locks.grant, 1, 1000)
+    old.apply(kv.update, {key: gone(1) for key in ("put", "update", "delete", "unset", "prefix/1", "ttl")}, ttl=10)
+    old.apply(kv.put, "lease", gone(1), lease=1)
+
+    leader = Leader(kv := KeyValue(), old.store)
+    with pytest.raises(DecodeError):
+        kv["put"]
+    assert leader.apply(kv.put, "put", 1, revision=0) == 0
+    assert leader.apply(kv.put, "put", 1)
+    assert leader.apply(kv.update, {"update": 2, "unset": None})
+    assert leader.apply(kv.delete, "delete")
+    assert leader.apply(kv.delete_prefix, "prefix/") == 1
+    locks = leader.view.instance(LOCKS)
+    leader.apply(locks.release, 1)
+    leader.pass_time(10)
+    assert kv.items() == {"put": 1, "update": 2}
+    assert (len(kv._expiry), leader.store.space(timers.TIMERS).length) == (0, 0)

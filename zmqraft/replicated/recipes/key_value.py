@@ -66,11 +66,15 @@ class KeyValue(Replicated):
 
     Each key has the revision at which it was last set. For compare-and-swap, pass the revision that you have read, or 0
     to require that the key does not exist.
+
+    A value that can no longer be decoded still expires, and can be replaced or deleted without passing its revision.
     """
 
     def __init__(self) -> None:
-        #: The value of each key, its revision, and the timer that deletes it.
-        self._items: Table[str, tuple[Any, int, Timer | None]] = Table()
+        #: The value of each key, and its revision.
+        self._items: Table[str, tuple[Any, int]] = Table()
+        #: The timers that delete keys. They are separate, so that replacing or deleting a value need not decode it.
+        self._expiry: Table[str, Timer] = Table()
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
@@ -82,7 +86,7 @@ class KeyValue(Replicated):
     @query
     def get_with_revision(self, key: str) -> tuple[Any, int]:
         """Return ``(value, revision)`` for a key, or ``(None, 0)`` if it does not exist."""
-        return self._items.get(key, (None, 0))[:2]
+        return self._items.get(key, (None, 0))
 
     @query
     def items(self, prefix: str = "") -> dict[str, Any]:
@@ -108,7 +112,7 @@ class KeyValue(Replicated):
         if limit < 1:
             raise ValueError(f"limit must be positive, not {limit!r}")
         items: list[Item] = []
-        for key, (value, revision, _) in self._items.range(max(prefix, start), stop):
+        for key, (value, revision) in self._items.range(max(prefix, start), stop):
             if not key.startswith(prefix):
                 break
             if len(items) == limit:
@@ -180,15 +184,17 @@ class KeyValue(Replicated):
             raise TypeError(f"a key must be a string, not {key!r}")
         if value is None:
             raise ValueError(f"a value cannot be None; use delete({key!r})")
-        items = self._items
-        _, old_revision, timer = items.get(key, (None, 0, None))
-        if revision is not None and revision != old_revision:
+        if revision is not None and not self._has_revision(key, revision):
             return 0
-        if timer is not None:
+        expiry = self._expiry
+        if (timer := expiry.get(key)) is not None:
             timer.cancel()
-        timer = None if ttl is None and lease is None else self._delete_later(key, ttl, lease)
+        if ttl is not None or lease is not None:
+            expiry[key] = self._delete_later(key, ttl, lease)
+        elif timer is not None:
+            del expiry[key]
         revision = self.revision
-        items[key] = (value, revision, timer)
+        self._items[key] = (value, revision)
         return revision
 
     @command
@@ -202,10 +208,11 @@ class KeyValue(Replicated):
         Returns:
             The revision of the deletion, or 0 if the key did not exist or ``revision`` did not match.
         """
-        if (item := self._items.get(key)) is None or revision not in (None, item[1]):
+        if key not in self._items or (revision is not None and not self._has_revision(key, revision)):
             return 0
-        if item[2] is not None:
-            item[2].cancel()
+        if (timer := self._expiry.get(key)) is not None:
+            timer.cancel()
+            del self._expiry[key]
         del self._items[key]
         return self.revision
 
@@ -224,7 +231,7 @@ class KeyValue(Replicated):
             ValueError: More than 10,000 keys would be deleted, so none was.
         """
         count = _DELETE_COUNT_MAX + 1 if limit is None else min(limit, _DELETE_COUNT_MAX + 1)
-        keys = [key for key, _ in islice(self._items.prefix(prefix), count)]
+        keys = [*islice(self._items.keys_with_prefix(prefix), count)]
         if len(keys) > _DELETE_COUNT_MAX:
             raise ValueError(
                 f"more than {_DELETE_COUNT_MAX} keys start with {prefix!r}; pass limit=1000, and repeat the call until "
@@ -254,7 +261,7 @@ class KeyValue(Replicated):
         Returns:
             The new revision, or 0 if a revision did not match.
         """
-        if revisions and any(self.get_with_revision(key)[1] != revision for key, revision in revisions.items()):
+        if revisions and not all(self._has_revision(key, revision) for key, revision in revisions.items()):
             return 0
         for key, value in values.items():
             if value is None:
@@ -262,6 +269,9 @@ class KeyValue(Replicated):
             else:
                 self.put(key, value, ttl=ttl, lease=lease)
         return self.revision
+
+    def _has_revision(self, key: str, revision: int) -> bool:
+        return key not in self._items if revision == 0 else self.get_with_revision(key)[1] == revision
 
     def _delete_later(self, key: str, ttl: float | None, lease: int | None) -> Timer:
         if lease is not None:
@@ -276,5 +286,5 @@ class KeyValue(Replicated):
 def _unwrap(change: Change[str, Any]) -> Change[str, Any]:
     if change.value is None:
         return change
-    value, mod_revision, _ = change.value
+    value, mod_revision = change.value
     return Change(change.key, value, change.revision, mod_revision)

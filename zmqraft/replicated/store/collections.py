@@ -215,6 +215,18 @@ class Table(MutableMapping[_K, _V]):
         """
         return _range(self._items, *prefix_range(prefix), reverse)
 
+    def keys_with_prefix(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[_K]:
+        """Iterate over the keys that `prefix` would yield, without decoding their values.
+
+        Args:
+            prefix: The start of a str or bytes key, or the leading elements of a tuple key.
+
+        Returns:
+            An iterator of keys, in key order.
+        """
+        items = self._items
+        return (decode_key(key) for key, _ in items.space.items(*prefix_range(prefix)) if key in items)
+
 
 class Queue(MutableSequence[_V]):
     """A sequence for state that grows, like `collections.deque`. A command pays only for the items that it touches.
