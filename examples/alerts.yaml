@@ -84,12 +84,12 @@ groups:
           remedy: Run zmqraft doctor, which names the attribute or the scan. Otherwise, look for I/O in the command.
 
       - alert: ZmqraftTimersFailing
-        expr: max by (job) (zmqraft_timers_failing) > 0
+        expr: max by (job) (zmqraft_timers_retrying + zmqraft_timers_waiting + zmqraft_timers_failed) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.job }} has {{ $value }} timers whose command is missing or raises an exception.
-          remedy: Run zmqraft doctor, and deploy a fix. The timers are retried until they succeed.
+          remedy: Run zmqraft doctor, and deploy a fix. Then run zmqraft timers list, and retry or cancel the failed ones.
 
       - alert: ZmqraftMigrationFailed
         expr: zmqraft_migrations_failed > 0

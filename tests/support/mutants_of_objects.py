@@ -5,7 +5,7 @@ from __future__ import annotations
 from support.mutant import Mutant, RareMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.keeper import LeaseKeeper
-from zmqraft.replicated.node import executor, manifests, migration
+from zmqraft.replicated.node import executor, manifests, migration, scheduler
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.invoker import Invoker
@@ -125,7 +125,7 @@ OBJECTS = (
     Mutant(
         "objects: a timer fires early",
         "",
-        changed(Executor, "_run_timers", "(schedule, self._time_us)", "(schedule, self._time_us + 50_000)"),
+        changed(scheduler, "_due_us", "item.position", "item.position - 50_000"),
     ),
     Mutant(
         "objects: a timer stays after it has fired",

@@ -842,15 +842,28 @@ def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Fi
 def _timers(cluster: Cluster) -> Iterator[Finding]:
     if (objects := cluster.leader_objects) is None:
         return
-    for name, timer in {timer["command"]: timer for timer in reversed(objects["timerErrors"])}.items():
-        yield Finding(
-            "failing timer",
-            (),
-            f"A timer for {name} has failed in attempt {timer['attempts']:,}{cluster.quote(timer['error'])}. "
-            f"Failing timers in total: {objects['failingTimers']:,}.",
-            f"Deploy code in which {name} exists, accepts the stored arguments, and returns. Timers are retried "
-            "until they succeed.",
+    examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
+    for (state, name), timer in sorted(examples.items()):
+        error, total = (
+            cluster.quote(timer["error"]),
+            f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}",
         )
+        if state == "waiting":
+            message = f"A timer for {name} waits, because the code of the leader cannot run it{error}. {total}."
+            remedy = (
+                f"Deploy code in which {name} exists, accepts the stored arguments, and can decode its data. Or "
+                "discard the timer with zmqraft timers cancel."
+            )
+        elif state == "retrying":
+            message = f"A timer for {name} has failed in attempt {timer['attempts']:,}{error}. {total}."
+            remedy = f"Deploy code in which {name} returns. A timer is retried for about three minutes."
+        else:
+            evicted = f", and {objects['evictedTimers']:,} were evicted" if objects["evictedTimers"] else ""
+            message = f"A timer for {name} has failed, and is no longer retried{error}. {total}{evicted}."
+            remedy = (
+                "Run zmqraft timers list. Fix the cause and use zmqraft timers retry, or use zmqraft timers cancel."
+            )
+        yield Finding(f"{state} timer", (), message, remedy)
 
 
 def _idempotency_quota(cluster: Cluster) -> Iterator[Finding]:

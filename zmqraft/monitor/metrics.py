@@ -57,7 +57,9 @@ _OBJECT_GAUGES: Final = (
     ("migrations_failed", "Number of objects whose migration has failed on this leader.", "failedMigrations"),
     ("migrations_waiting", "Number of objects whose upgrade waits for other members.", "waitingMigrations"),
     ("timers", "Number of pending timers.", "timers"),
-    ("timers_failing", "Number of timers whose last attempt failed.", "failingTimers"),
+    ("timers_retrying", "Number of timers whose last attempt failed, and that will be retried.", "retryingTimers"),
+    ("timers_waiting", "Number of due timers that the code of the leader cannot run.", "waitingTimers"),
+    ("timers_failed", "Number of timers that have failed, and are no longer retried.", "failedTimers"),
     ("leases", "Number of leases.", "leases"),
     ("sessions", "Number of client sessions.", "sessions"),
     ("idempotency_bytes", "Size of the stored idempotency keys and their results.", "idempotencySize"),
@@ -149,6 +151,8 @@ class _Families:
         )
         text = "Number of times that the replica has failed."
         yield self._family(CounterMetricFamily, "replica_failures", text, {(): objects["failures"]})
+        text = "Number of failed timers that were evicted from their list."
+        yield self._family(CounterMetricFamily, "timers_evicted", text, {(): objects["evictedTimers"]})
         for name, text, key in _OBJECT_GAUGES:
             yield self.gauge(name, text, objects[key] if isinstance(objects[key], int | float) else len(objects[key]))
         samples: dict[tuple[str, str], int] = {}

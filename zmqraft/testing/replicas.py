@@ -44,6 +44,11 @@ _ENTRY_SIZE_MAX: Final = 1024 * 1024
 #: A lease needs no renewal: it lasts this many seconds of uptime, which counts a jump of the clocks as a stall.
 _LEASE_TTL: Final = 365 * 86400
 _CALLER: Final = Caller("", "test", KeyRole.PEER)
+_TIMER_EVENTS: Final = {
+    "retrying": "failed and will be retried",
+    "waiting": "waits for code that can run it",
+    "failed": "failed and is no longer retried",
+}
 
 
 class InlineLeader:
@@ -83,22 +88,15 @@ class InlineLeader:
     def run(self) -> None:
         """Do everything that is due."""
         outcome = None
-        while isinstance(step := self._steps.send(outcome), Job) or step <= self.now() or self._has_backlog():
+        while isinstance(step := self._steps.send(outcome), Job) or step <= self.now() or self.executor.has_backlog:
             outcome = step.function() if isinstance(step, Job) else None
-
-    def _has_backlog(self) -> bool:
-        store = self.store
-        return (
-            timers.next_due_us(store.space(timers.SCHEDULE)) <= store.time_us
-            or timers.next_due_us(store.space(timers.EXPIRY)) <= store.uptime_us
-        )
 
     def pass_time(self, seconds: float) -> None:
         """Advance the clocks, and stop at each timer."""
         end_us = self.wall_us + round(seconds * 1e6)
         while self.wall_us < end_us:
             # Skip the sweeps in between, so that a year passes as fast as a minute.
-            stop_us = min(end_us, timers.next_due_us(self.store.space(timers.SCHEDULE)))
+            stop_us = min(end_us, self.executor.next_timer_us)
             self.wall_us = max(int(stop_us), self.wall_us + 1)
             self.run()
 
@@ -154,6 +152,8 @@ class SimulatedPeer:
     def __init__(self, objects: Objects, *, types: Iterable[type] = (), limits: ObjectLimits | None = None) -> None:
         self._types = [*types]
         self._key: bytes | None = None
+        # Shared with the results of `options` and `deploy`.
+        self._reported_timers: set[int] = set()
         self._start(objects, limits or ObjectLimits(), Store({}), time.time_ns() // 1000)
 
     def _start(self, objects: Objects, limits: ObjectLimits, store: Store, wall_us: int) -> None:
@@ -253,17 +253,24 @@ class SimulatedPeer:
             seconds: The duration.
 
         Raises:
-            CommandError: A timer has failed, and no retry has succeeded so far. The time has passed nevertheless.
+            CommandError: A timer has raised an exception and no retry has succeeded so far, or this code cannot run it.
+                Each timer is reported once. The time has passed nevertheless.
             ValueError: The duration is negative or not finite.
         """
         self._check()
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
         self._leader.pass_time(seconds)
-        store = self._leader.store
-        for key in store.space(timers.FAILING).keys():  # noqa: SIM118
-            if timer := timers.read_timer(store.space(timers.TIMERS), int.from_bytes(key)):
-                raise CommandError(f"a timer for {timer.name} failed and will be retried: {timer.error}")
+        errors = {
+            timer_id: f"a timer for {timer.name} {_TIMER_EVENTS[state]}: {timer.error}"
+            for state, name in timers.PROBLEMS.items()
+            for timer_id, timer in timers.list_timers(self._leader.store.spaces, name)
+            if timer_id not in self._reported_timers
+        }
+        self._reported_timers.update(errors)
+        if errors:
+            first, *others = errors.values()
+            raise CommandError(f"{first} (and {len(others)} more)" if others else first)
 
     def deploy(self, objects: Objects) -> Self:
         """Restart with other code and the same data, to test an upgrade or a rollback.

@@ -19,6 +19,7 @@ from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicat
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.monitor.checks import Cluster, Finding, run_checks
+from zmqraft.replicated.store import timers
 
 #: Findings that a busy test machine can cause.
 _BUSY = {"slow disk", "disk filling", "many elections"}
@@ -59,6 +60,11 @@ class Office(Replicated):
     @command
     def schedule(self, user: str) -> None:
         self.call_later(0, self.look_up, user)
+
+
+class WithoutCommands(Replicated):
+    def __init__(self) -> None:
+        self.users: list[str] = []
 
 
 class Renamed(Replicated):
@@ -180,9 +186,27 @@ def test_aborted_command_and_abandoned_thread(hosts: Hosts) -> None:
 
 def test_failing_timer(hosts: Hosts) -> None:
     hosts.deploy("a", office := Office(), slow_command=60).apply(office.schedule, PRIVATE)
-    (finding,) = hosts.expect("failing timer")
+    (finding,) = hosts.expect("retrying timer")
     assert "A timer for Office.look_up" in finding.message
     assert f"KeyError at {__file__}:" in finding.message
+
+
+def test_failed_timer(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr(timers, "FAILED_COUNT_MAX", 1)
+    peer = hosts.deploy("a", office := Office(), slow_command=60)
+    for _ in range(3):
+        peer.apply(office.schedule, PRIVATE)
+    (finding,) = hosts.expect("failed timer")
+    assert "Failed timers in total: 1, and 2 were evicted." in finding.message
+    assert "zmqraft timers retry" in finding.remedy
+
+
+def test_waiting_timer(hosts: Hosts) -> None:
+    hosts.deploy("a", office := Office(), slow_command=60).apply(office.schedule, PRIVATE)
+    hosts.deploy("a", WithoutCommands())
+    (finding,) = hosts.expect("waiting timer")
+    assert "has no command 'Office.look_up'" in finding.message
 
 
 def test_idempotency_quota(hosts: Hosts) -> None:

@@ -31,7 +31,10 @@ tests:
       - {series: 'zmqraft_commands_total{instance="a:80", peer="a", command="Box.hold", outcome="exception"}', values: "0+10x530"}
       - {series: 'zmqraft_slow_commands_total{instance="a:80", peer="a", command="Box.hold"}', values: "0+1x530"}
       - {series: 'zmqraft_slow_commands_total{instance="a:80", peer="a", command="Box.pay"}', values: "0x30 1+1x500"}
-      - {series: 'zmqraft_timers_failing{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      # A timer is retried for three minutes, and then stays in the list of failed timers.
+      - {series: 'zmqraft_timers_retrying{instance="a:80", peer="a"}', values: "0x30 1x17 0x482"}
+      - {series: 'zmqraft_timers_waiting{instance="a:80", peer="a"}', values: "0x531"}
+      - {series: 'zmqraft_timers_failed{instance="a:80", peer="a"}', values: "0x48 1x482"}
       - {series: 'zmqraft_migrations_failed{instance="a:80", peer="a"}', values: "0x30 1x500"}
       - {series: 'zmqraft_migrations_waiting{instance="a:80", peer="a"}', values: "0x30 1x500"}
       - {series: 'zmqraft_orphans{instance="a:80", peer="a"}', values: "0x30 1x500"}

@@ -269,15 +269,15 @@ def test_failing_timer_backs_off_and_blocks_no_other(caplog: pytest.LogCaptureFi
     leader.apply(account.add_later, 1, -5)
     leader.apply(account.schedule, [1])
     leader.proposals.clear()
-    leader.pass_time(200)
+    leader.pass_time(150)
     times = [proposal.store.time_us / 1e6 for proposal in leader.proposals]
-    assert [b - a for a, b in pairwise(times)] == [0.25, 0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert [b - a for a, b in pairwise(times)] == [0.25, 0.5, 1, 2, 4, 8, 16, 32, 60]
     assert account.fired == [0]
     (message,) = caplog.messages
     assert "a timer for Account.add failed and will be retried: ValueError: overdrawn" in message
     leader.apply(account.add, 7)
     leader.pass_time(60)
-    assert (account.balance, leader.store.space(timers.FAILING).length) == (2, 0)
+    assert (account.balance, leader.store.space(timers.RETRYING).length) == (2, 0)
 
 
 def test_endless_timers_leave_time_for_other_work() -> None:

@@ -117,7 +117,7 @@ def test_commands_and_timers_wait_for_conversion(caplog: pytest.LogCaptureFixtur
     leader = Interrupted(new := app(run=run, data=Table()), due)
     assert leader.proposals[1].responses[0][2] == [POSTPONED + b"App is being migrated"]
     leader.pass_time(0.5)
-    assert (len(new.data), leader.store.space(timers.FAILING).length, caplog.messages) == (1502, 0, [])
+    assert (len(new.data), leader.store.space(timers.RETRYING).length, caplog.messages) == (1502, 0, [])
 
 
 def test_old_code_keeps_working_on_converted_data() -> None:

@@ -94,6 +94,11 @@ def test_failing_timer_fails_the_test(replicas: Replicas) -> None:
     peer.apply(office.release, "A1")
     with pytest.raises(CommandError, match=r"timer for Office\.release failed .* KeyError: 'A1' at .*test_plugin\.py"):
         peer.pass_time(601)
+    # It is reported once, and has ended long before the seat is held again.
+    peer.pass_time(30 * 86_400)
+    peer.apply(office.hold, "A1", "bob")
+    peer.pass_time(599)
+    assert office.seats == {"A1": "bob"}
 
 
 def test_lease_lasts_until_its_block_ends(replicas: Replicas) -> None:

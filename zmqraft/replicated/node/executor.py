@@ -7,6 +7,7 @@ because it may rest on speculative state. If the log refuses a proposal, the lea
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 from collections import deque
@@ -39,6 +40,7 @@ from zmqraft.replicated.node.messages import (
     Status,
     refusal,
 )
+from zmqraft.replicated.node.scheduler import Scheduler, TimerQueue
 from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
@@ -54,7 +56,7 @@ _ENTRY_SIZE: Final = 256 * 1024
 _ENTRY_SECONDS: Final = 0.005
 #: Seconds after which the rest of a batch, or of the due timers, must let others go first.
 _SLICE_SECONDS: Final = 0.05
-#: The number of timers, leases or idempotency keys that one round handles.
+#: The number of timers or idempotency keys that one round handles, and of leases that expire in one step.
 _CHUNK: Final = 256
 #: The executor pauses while its uncommitted entries exceed this many bytes. Each one counts as at least the minimum.
 _UNCOMMITTED_SIZE_MAX: Final = 16 * 1024 * 1024
@@ -64,8 +66,8 @@ _ENTRY_SIZE_MIN: Final = 64 * 1024
 _TICK_MIN, _TICK_MAX = 0.05, 1.0
 #: Seconds between sweeps for expired sessions and idempotency keys.
 _SWEEP_INTERVAL: Final = 60.0
-#: After a timer was aborted, those of its command get a short time limit for this multiple of the full one. Otherwise,
-#: a dozen endless timers would leave no time for anything else.
+#: After a timer times out, other timers of that command get a short timeout for this multiple of the full one.
+#: Otherwise, a dozen endless timers would leave no time for anything else.
 _SUSPICION_FACTOR: Final = 10
 _ENTRY_ID_SIZE: Final = 8
 #: The caller of timers and migrations.
@@ -132,9 +134,16 @@ def outdated_leader(services: Services, name: str) -> str:
     return f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
 
 
-def _fire(timer_id: int, transaction: Transaction, *args: Any) -> Any:
+def _fire(timer_id: int, transaction: Transaction, path: str, method: Callable[..., Any], arguments: bytes) -> Any:
     transaction.cancel_timer(timer_id)
-    return transaction.invoke(*args)
+    try:
+        return transaction.invoke(path, method, arguments)
+    except TypeError:
+        try:
+            inspect.signature(method).bind(None, **transaction.scope.decode(arguments))
+        except TypeError as error:
+            raise SchemaError(f"the parameters of the command have changed since the timer was set: {error}") from None
+        raise
 
 
 class Executor:
@@ -178,10 +187,23 @@ class Executor:
         # By name: the commands that certainly have no `_obstacle`.
         self._ready: dict[str, Target] = {}
         self._reviewed_members: Sequence[str] | None = None
-        self._reported_timers: set[str] = set()
+        self._scheduler = Scheduler(store.spaces, services.now())
+        # The commands whose timers were logged, and what happened to them.
+        self._reported_timers: set[tuple[str, str]] = set()
         # By command: until when its timers get a short time limit.
         self._suspect_until: dict[str, float] = {}
         self._sweep_at = self._tick_at = -math.inf
+
+    @property
+    def next_timer_us(self) -> float:
+        """The cluster time at which the next timer is due, or infinity. Paused and waiting timers do not count."""
+        return self._scheduler.next_due_us(self._spaces)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last round has left due timers or expired leases."""
+        expiry_us = timers.next_expiry_us(self._space(timers.EXPIRY))
+        return self.next_timer_us <= self._time_us or expiry_us <= self._uptime_us
 
     def steps(self) -> Steps[None]:
         """Run forever. Raises SchemaError before code that does not fit the data has written anything."""
@@ -218,20 +240,22 @@ class Executor:
             self._responses.append((request, *(yield from self._handle(request))))
             if self._size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
                 break
+        self._expire_leases()
         yield from self._run_timers()
         if now >= self._sweep_at:
             writes = WriteSet(self._spaces)
             if sessions.expire(writes, self._time_us, services.limits, _CHUNK):
                 self._sweep_at = now + min(_SWEEP_INTERVAL, services.limits.idempotency_ttl)
             self._keep(writes)
-        if self._records or self._responses or (now >= self._tick_at and self._space(timers.LEASES).length):
+        needs_tick = now >= self._tick_at and self._space(timers.LEASES).length
+        if self._records or self._responses or self._successor is not None or needs_tick:
             self._seal()
             self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
 
     def _idle_until(self, now: float) -> float:
-        deadline = min(self._sweep_at, now + (timers.next_due_us(self._space(timers.SCHEDULE)) - self._time_us) / 1e6)
+        deadline = min(self._sweep_at, self._scheduler.poll_at, now + (self.next_timer_us - self._time_us) / 1e6)
         if (expiry := self._space(timers.EXPIRY)).length:
-            expires_at = now + (timers.next_due_us(expiry) - self._uptime_us) / 1e6
+            expires_at = now + (timers.next_expiry_us(expiry) - self._uptime_us) / 1e6
             deadline = min(deadline, expires_at, self._tick_at, now + UPTIME_STEP_MAX / 2)
         # The clocks count whole microseconds, so a shorter wait might not advance them.
         return deadline + 1e-5
@@ -420,32 +444,76 @@ class Executor:
 
     # --- timers and migrations ----------------------------------------------------------------------------------------
 
-    def _run_timers(self) -> Steps[None]:
-        if timers.next_due_us(self._space(timers.EXPIRY)) <= self._uptime_us:
+    def _expire_leases(self) -> None:
+        now = self._services.now
+        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
+        while timers.next_expiry_us(self._space(timers.EXPIRY)) <= self._uptime_us:
             writes = WriteSet(self._spaces)
             timers.expire_leases(writes, self._uptime_us, _CHUNK)
             self._keep(writes)
-        if not (schedule := self._space(timers.SCHEDULE)).length:
-            return
-        now = self._services.now
-        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
-        for count, timer_id in enumerate(timers.due_ids(schedule, self._time_us), 1):
-            # An earlier timer of this round may have cancelled it.
-            if (timer := timers.read_timer(self._space(timers.TIMERS), timer_id)) is not None:
-                outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
-                if outcome.error is not None:
-                    self._retry_timer(timer_id, timer, outcome)
-            if count >= _CHUNK or self._size >= capacity or now() >= deadline:
+            if self._size >= capacity or now() >= deadline:
                 return
 
-    def _retry_timer(self, timer_id: int, timer: timers.TimerRecord, outcome: Outcome) -> None:
-        error, is_postponed = outcome.error or "", outcome.result.startswith(POSTPONED)
+    def _run_timers(self) -> Steps[None]:
+        """Give each due queue an equal share of the round, so that no backlog delays the timers of another queue."""
+        queues = self._scheduler.due_queues(self._spaces, self._time_us, self._services.now(), self._ready)
+        for queue in queues:
+            yield from self._serve(queue, 1 / len(queues))
+
+    def _serve(self, queue: TimerQueue, share: float) -> Steps[None]:
+        scheduler, now = self._scheduler, self._services.now
+        deadline, capacity, count = now() + share * _SLICE_SECONDS, self._size + share * BATCH_SIZE, 0
+        missing: set[str] = set()
+        while (item := scheduler.peek(queue, self._spaces, self._time_us)) is not None:
+            timer = timers.read_timer(self._space(timers.TIMERS), item.timer_id)
+            assert timer is not None
+            name, target = timer.name, self._services.catalog.commands.get(timer.name)
+            if name not in self._ready and name not in missing and (obstacle := self._obstacle(name, target)):
+                if target is not None or obstacle.result.startswith(POSTPONED):
+                    scheduler.pause(queue, name, now())
+                    return
+                missing.add(name)
+            if name not in missing:
+                count += 1
+                yield from self._run_timer(item.timer_id, timer)
+            elif not timer.is_waiting:
+                reason = f"the code of the leader has no command {shown(name)}"
+                self._keep_waiting(item.timer_id, name, reason, reason)
+            scheduler.advance(queue, item)
+            if count >= share * _CHUNK or self._size >= capacity or now() >= deadline:
+                return
+
+    def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[None]:
+        is_suspect = self._services.now() < self._suspect_until.get(timer.name, -math.inf)
+        outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
+        if outcome.error is None:
+            return
+        if outcome.is_mismatch:
+            self._keep_waiting(timer_id, timer.name, outcome.error, outcome.summary)
+            return
         writes = WriteSet(self._spaces)
-        timers.retry_timer(writes, timer_id, self._time_us, error, outcome.summary)
+        # With the full timeout, a timer that was aborted early might succeed.
+        if timer.attempts + 1 < timers.ATTEMPTS_MAX or (is_suspect and outcome.is_aborted):
+            timers.retry_later(writes, timer_id, self._time_us, outcome.error, outcome.summary)
+            self._report_timer(timer.name, "failed and will be retried", outcome.error)
+        else:
+            evicted = timers.give_up(writes, timer_id, self._time_us, outcome.error, outcome.summary)
+            self._report_timer(timer.name, "failed and is no longer retried (see zmqraft timers list)", outcome.error)
+            for evicted_id, each in evicted.items():
+                message = "%s: evicted the failed timer %d for %s, because the list of failed timers is full: %s"
+                logger.warning(message, self._services.peer_id, evicted_id, each.name, each.error)
         self._keep(writes)
-        if not is_postponed and timer.name not in self._reported_timers:
-            self._reported_timers.add(timer.name)
-            logger.error("%s: a timer for %s failed and will be retried: %s", self._services.peer_id, timer.name, error)
+
+    def _keep_waiting(self, timer_id: int, name: str, error: str, summary: str) -> None:
+        writes = WriteSet(self._spaces)
+        timers.keep_waiting(writes, timer_id, self._time_us, error, summary)
+        self._keep(writes)
+        self._report_timer(name, "waits for code that can run it", error)
+
+    def _report_timer(self, name: str, event: str, error: str) -> None:
+        if (name, event) not in self._reported_timers:
+            self._reported_timers.add((name, event))
+            logger.error("%s: a timer for %s %s: %s", self._services.peer_id, name, event, error)
 
     def _announce(self, member_id: str, manifest: bytes) -> None:
         if manifests.stored(self._spaces, member_id) != manifest:

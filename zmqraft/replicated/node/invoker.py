@@ -13,7 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
-from zmqraft.errors import CommandError, DecodeError, shown
+from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
@@ -56,6 +56,8 @@ class Outcome:
     #: For an exception, its class and place. The status shows this, because a message may quote application data.
     exception: str | None = None
     is_bug: bool = False
+    #: Whether the code does not fit the stored data or arguments, so that other code might succeed.
+    is_mismatch: bool = False
 
     @property
     def is_aborted(self) -> bool:
@@ -272,7 +274,10 @@ class Invoker:
             text = shown(error)
         text = text.encode(errors="replace").decode() + place
         is_bug = isinstance(error, _BUGS) and not _is_deliberate(error.__traceback__)
-        return Outcome(RAISED + codec.encode_error(error), text, None, type(error).__name__ + place, is_bug)
+        is_mismatch = isinstance(error, (DecodeError, SchemaError))
+        return Outcome(
+            RAISED + codec.encode_error(error), text, None, type(error).__name__ + place, is_bug, is_mismatch
+        )
 
     def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:
         (size, attribute), (count, collection) = transaction.largest_attribute(), transaction.largest_scan()

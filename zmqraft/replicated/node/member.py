@@ -50,8 +50,8 @@ _HELD_SIZE_MAX: Final = 64 * 1024 * 1024
 _CALL_SIZE: Final = 2048
 #: Seconds between attempts of a leader with a failed replica to transfer leadership.
 _TRANSFER_INTERVAL: Final = 1.0
-#: The number of failing timers that the status describes.
-_FAILING_TIMERS_SHOWN: Final = 5
+#: The number of retrying, of waiting and of failed timers that the status describes.
+_TIMER_ERRORS_SHOWN: Final = 5
 
 
 class Route(NamedTuple):
@@ -387,9 +387,6 @@ class Member(ExclusiveStateMachine):
     def status(self) -> dict[str, Any]:
         """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
         store, definitions = self.replica.state.store, self._catalog.definitions
-        failing = store.space(timers.FAILING)
-        timer_ids = map(int.from_bytes, itertools.islice(failing.keys(), _FAILING_TIMERS_SHOWN))
-        records = filter(None, (timers.read_timer(store.space(timers.TIMERS), each) for each in timer_ids))
         schemas = {name: read_schema(store.spaces, name) for name in definitions}
         ages = {name: age_of(definitions[name].versions, schema) for name, schema in schemas.items()}
         members = self._peer.engine.raft.configuration.urls
@@ -417,8 +414,15 @@ class Member(ExclusiveStateMachine):
                 **self._invoker.status(),
                 "abandonedThreads": self.abandoned_threads,
                 "timers": store.space(timers.TIMERS).length,
-                "failingTimers": failing.length,
-                "timerErrors": [{"command": t.name, "attempts": t.attempts, "error": t.summary} for t in records],
+                "retryingTimers": store.space(timers.RETRYING).length,
+                "waitingTimers": store.space(timers.WAITING).length,
+                "failedTimers": store.space(timers.FAILED).length,
+                "evictedTimers": timers.evicted_count(store.space(timers.EVICTED)),
+                "timerErrors": [
+                    {"command": timer.name, "state": state, "attempts": timer.attempts, "error": timer.summary}
+                    for state, name in timers.PROBLEMS.items()
+                    for _, timer in itertools.islice(timers.list_timers(store.spaces, name), _TIMER_ERRORS_SHOWN)
+                ],
                 "leases": store.space(timers.LEASES).length,
                 "sessions": store.space(sessions.SESSIONS).length,
                 "idempotencySize": store.space(sessions.KEYS).size,

@@ -1,4 +1,4 @@
-"""The cluster's side of leases and locks: an object that every peer hosts.
+"""The cluster's side of leases, locks and ``zmqraft timers``: an object that every peer hosts.
 
 Each attempt to acquire a lock has a lease of its own, whose id the caller chooses. So the caller can withdraw an
 attempt by releasing that lease, even if it never learned the outcome.
@@ -11,10 +11,11 @@ from datetime import datetime
 from itertools import groupby
 from typing import Final, cast
 
-from zmqraft.errors import AccessDeniedError, LeaseLostError, shown
+from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError, shown
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import Replicated, command, query, source_of
+from zmqraft.replicated.store.records import within
 from zmqraft.replicated.store.transaction import Transaction
 
 #: The name of the `Locks` object.
@@ -94,7 +95,7 @@ class Locks(Replicated):
         transaction = self._transaction()
         if self._own_lease(lease) is not None:
             self.renew(lease)
-        elif lease in self.requests or timers.is_ending(transaction.space(timers.EXPIRY), lease):
+        elif lease in self.requests or timers.has_timers(transaction.space(timers.BINDINGS), lease):
             raise LeaseLostError(f"lease {lease} has expired or was released")
         else:
             self._extend(lease, timers.microseconds("ttl", ttl))
@@ -153,12 +154,26 @@ class Locks(Replicated):
     @command
     def break_lock(self, name: str) -> LockRequest | None:
         """Refuse further renewals by the holder of a lock, and return that holder. Requires the admin role."""
-        if not (context := self._transaction().context).is_admin:
-            raise AccessDeniedError(f"the key {context.caller_name} needs the role admin to break a lock")
+        self._require_admin("break a lock")
         if (holder := self._holder(name)) is None:
             return None
         self.requests[holder] = replace(self.requests[holder], is_broken=True)
         return self.requests[holder]
+
+    @command
+    def retry_timer(self, timer_id: int) -> bool:
+        """Run a retrying, waiting or failed timer again, and return whether there is one. Requires the admin role."""
+        self._require_admin("retry a timer")
+        return timers.retry_now(self._transaction(), timer_id)
+
+    @command
+    def cancel_timer(self, timer_id: int) -> bool:
+        """Remove a pending or failed timer, and return whether it existed. Requires the admin role."""
+        self._require_admin("cancel a timer")
+        timer = timers.remove_timer(self._transaction(), timer_id)
+        if timer is not None and within(timer.name, LOCKS):
+            raise CommandError(f"timer {timer_id} releases a lock, so it cannot be cancelled; use zmqraft locks break")
+        return timer is not None
 
     @query
     def describe(self, name: str | None) -> dict[str, LockInfo]:
@@ -169,6 +184,10 @@ class Locks(Replicated):
 
     def _transaction(self) -> Transaction:
         return cast(Transaction, source_of(self))
+
+    def _require_admin(self, action: str) -> None:
+        if not (context := self._transaction().context).is_admin:
+            raise AccessDeniedError(f"the key {context.caller_name} needs the role admin to {action}")
 
     def _holder(self, name: str) -> int | None:
         return next((lease for _, lease in self.queues.prefix((name,))), None)

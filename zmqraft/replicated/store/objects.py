@@ -67,7 +67,7 @@ class Writer(Source, Protocol):
         """Schedule a command, and return the id of its timer."""
 
     def cancel_timer(self, timer_id: int) -> bool:
-        """Cancel a timer, and return whether it was pending."""
+        """Cancel a timer, and return whether it was pending or had failed."""
 
 
 class _Running(threading.local):
@@ -89,7 +89,7 @@ class Timer:
     id: int
 
     def cancel(self) -> bool:
-        """Cancel the timer, as part of the current transaction.
+        """Cancel the timer, as part of the current transaction. This also removes it from the failed timers.
 
         Returns:
             False if the timer has already run or was cancelled.
@@ -234,8 +234,10 @@ class Replicated(_HasDict):
     ) -> Timer:
         """Run a command after a delay: ``self.call_later(600, self.release, seat)``.
 
-        The timer is part of the current transaction, and survives restarts. If its command is missing or raises, the
-        timer is reported and retried with backoff. On an object that does not belong to a peer, it never fires.
+        The timer is part of the current transaction, and survives restarts. If its command raises, the timer is retried
+        for about three minutes, and then listed as failed. So the command should check that it still applies. If the
+        leader's code lacks the command or cannot decode its data, the timer waits for code that can run it. On an
+        object that does not belong to a peer, it never fires.
 
         Args:
             delay: Seconds from `now`.

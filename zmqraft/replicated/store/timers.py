@@ -1,33 +1,54 @@
 """Durable timers and leases, as records in the store.
 
 A timer is due at a cluster time, or when a lease ends. A lease expires by `Store.uptime_us`, so neither an outage nor a
-step of the wall clock ends it. Indexes in key order let the leader find the next due item in O(log n).
+step of the wall clock ends it.
+
+Each top-level object has its own *queue* in each of four indexes, so that one backlog does not delay the other timers.
+The keys of a queue are the name of the object, a dot, a position (8 bytes), and the timer id. A pending timer is in
+exactly one queue, unless it is bound to a lease. Of those, only the first one for each object and ended lease is
+queued, and it queues the next one when it leaves. So a lease of any size ends at once, and ended leases take turns.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import msgpack
 
 from zmqraft.errors import LeaseLostError, shown
-from zmqraft.replicated.store.records import Space, WriteSet, within
+from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
 
-#: `TimerRecord` by timer id.
+#: `TimerRecord` by timer id, for the pending timers.
 TIMERS: Final = "#timers"
-#: Keys: due time and timer id.
+#: The queues of the timers that have not been tried, by due time.
 SCHEDULE: Final = "#timers.schedule"
-#: Keys: the ids of the timers whose last attempt failed.
-FAILING: Final = "#timers.failing"
+#: The queues of the timers whose lease has ended, in the order of arrival.
+ENDED: Final = "#timers.ended"
+#: The queues of the timers whose command has raised an exception, by the time of the next attempt.
+RETRYING: Final = "#timers.retrying"
+#: The queues of the timers that wait for other code, by due time.
+WAITING: Final = "#timers.waiting"
+#: `TimerRecord` by timer id, for the timers that are no longer retried. Keeps the order in which they failed.
+FAILED: Final = "#timers.failed"
+#: One record with an empty key: the number of timers that were ever evicted from `FAILED`.
+EVICTED: Final = "#timers.evicted"
 #: `LeaseRecord` by lease id.
 LEASES: Final = "#leases"
-#: Keys: expiry time and lease id. An ended lease stays here until all its timers are scheduled.
+#: Keys: expiry time and lease id.
 EXPIRY: Final = "#leases.expiry"
-#: Keys: lease id and timer id.
+#: Keys: lease id, name of the object, a dot, and timer id. The record is the timer's key in `ENDED`, or empty.
 BINDINGS: Final = "#leases.timers"
+
+#: The spaces of the timers that did not run when they were due, by the state that operators see.
+PROBLEMS: Final = {"retrying": RETRYING, "waiting": WAITING, "failed": FAILED}
+#: With the backoff, this many attempts take about three minutes.
+ATTEMPTS_MAX: Final = 11
+#: The limits of `FAILED`, in timers and in bytes.
+FAILED_COUNT_MAX: Final = 1000
+FAILED_SIZE_MAX: Final = 16 * 1024 * 1024
 
 #: Size of a time or lease id in a key, in bytes.
 _SIZE: Final = 8
@@ -40,7 +61,7 @@ _ERROR_LENGTH_MAX: Final = 500
 
 
 class TimerRecord(NamedTuple):
-    """A pending call."""
+    """A call that is pending or has failed."""
 
     name: str
     arguments: bytes
@@ -51,6 +72,22 @@ class TimerRecord(NamedTuple):
     attempts: int = 0
     error: str = ""
     summary: str = ""
+    #: The cluster time of the next attempt, if the timer is in `RETRYING`.
+    retry_us: int | None = None
+    #: Whether the timer is in `WAITING`.
+    is_waiting: bool = False
+
+    def with_error(self, error: str, summary: str) -> TimerRecord:
+        """Return the record with the error of its last attempt."""
+        return self._replace(error=error[:_ERROR_LENGTH_MAX], summary=summary[:_ERROR_LENGTH_MAX])
+
+
+class QueueItem(NamedTuple):
+    """A key of a queue."""
+
+    object_name: str
+    position: int
+    timer_id: int
 
 
 class LeaseRecord(NamedTuple):
@@ -69,66 +106,161 @@ def microseconds(name: str, seconds: float) -> int:
     return max(round(seconds * 1e6), 0)
 
 
-def next_due_us(index: Space) -> float:
-    """Return the earliest time in `SCHEDULE` or `EXPIRY`, or infinity."""
-    return int.from_bytes(next(index.keys())[:_SIZE]) if index.length else math.inf
+def _first_key(index: Space, start: bytes, stop: bytes | None = None, *, reverse: bool = False) -> bytes | None:
+    return next(index.items(start, stop, reverse=reverse), (None,))[0]
 
 
-def due_ids(index: Space, now_us: int) -> Iterator[int]:
-    """Iterate over the ids in `SCHEDULE` or `EXPIRY` that are due, earliest first."""
-    return (int.from_bytes(key[_SIZE:]) for key, _ in index.items(None, (now_us + 1).to_bytes(_SIZE)))
+def _key_range(name: str, lease_key: bytes = b"") -> tuple[bytes, bytes]:
+    """Return the range of the keys of the top-level object that ``name`` belongs to."""
+    prefix = lease_key + name.partition(".")[0].encode()
+    return prefix + b".", prefix + b"/"
+
+
+# --- queues -----------------------------------------------------------------------------------------------------------
+
+
+def _queue_key(name: str, position: int, timer_id: int) -> bytes:
+    return _key_range(name)[0] + position.to_bytes(_SIZE) + timer_id.to_bytes(_TIMER_ID_SIZE)
+
+
+def _queue_item(key: bytes) -> QueueItem:
+    name, _, rest = key.partition(b".")
+    return QueueItem(name.decode(), int.from_bytes(rest[:_SIZE]), int.from_bytes(rest[_SIZE:]))
+
+
+def queue_heads(index: Space) -> Iterator[QueueItem]:
+    """Iterate over the first item of each queue in an index."""
+    start = b""
+    while (key := _first_key(index, start)) is not None:
+        yield (item := _queue_item(key))
+        start = _key_range(item.object_name)[1]
+
+
+def next_in_queue(index: Space, object_name: str, after: QueueItem | None = None) -> QueueItem | None:
+    """Return the first item of an object's queue, or the first one after another."""
+    start, stop = _key_range(object_name)
+    key = _first_key(index, start if after is None else _queue_key(*after) + b"\0", stop)
+    return None if key is None else _queue_item(key)
+
+
+def _queue_next_bound(writes: WriteSet, name: str, lease_key: bytes) -> None:
+    """Append the first timer that an ended lease has for an object to that object's queue in `ENDED`."""
+    if (binding := _first_key(writes.space(BINDINGS), *_key_range(name, lease_key))) is not None:
+        last = _first_key(writes.space(ENDED), *_key_range(name), reverse=True)
+        position = 0 if last is None else _queue_item(last).position + 1
+        key = _queue_key(name, position, int.from_bytes(binding[-_TIMER_ID_SIZE:]))
+        writes.put(ENDED, key, b"")
+        writes.put(BINDINGS, binding, key)
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------
 
 
 def read_timer(timers: Space, timer_id: int) -> TimerRecord | None:
-    """Return a record of `TIMERS`, or None if the timer has run or was cancelled."""
+    """Return a record of `TIMERS` or `FAILED`, or None."""
     data = timers.get(timer_id.to_bytes(_TIMER_ID_SIZE)) if 0 <= timer_id < 256**_TIMER_ID_SIZE else None
     return None if data is None else TimerRecord(*msgpack.unpackb(data))
 
 
-def _index_timer(writes: WriteSet, key: bytes, timer: TimerRecord, data: bytes | None) -> None:
-    if timer.due_us is not None:
-        writes.put(SCHEDULE, timer.due_us.to_bytes(_SIZE) + key, data)
-    elif timer.lease is not None:
-        writes.put(BINDINGS, timer.lease.to_bytes(_SIZE) + key, data)
-    if timer.attempts:
-        writes.put(FAILING, key, data)
+def list_timers(spaces: Mapping[str, Space], name: str) -> Iterator[tuple[int, TimerRecord]]:
+    """Iterate over the ids and records of the timers in `TIMERS`, in `FAILED` (latest first), or in an index."""
+    records = spaces.get(FAILED if name == FAILED else TIMERS, EMPTY)
+    for key in spaces.get(name, EMPTY).keys(reverse=name == FAILED):
+        timer_id = int.from_bytes(key[-_TIMER_ID_SIZE:])
+        if (timer := read_timer(records, timer_id)) is not None:
+            yield timer_id, timer
+
+
+def _index_entry(timer_id: int, timer: TimerRecord) -> tuple[str, bytes]:
+    if timer.due_us is None:
+        assert timer.lease is not None
+        return BINDINGS, _key_range(timer.name, timer.lease.to_bytes(_SIZE))[0] + timer_id.to_bytes(_TIMER_ID_SIZE)
+    if timer.retry_us is not None:
+        return RETRYING, _queue_key(timer.name, timer.retry_us, timer_id)
+    return WAITING if timer.is_waiting else SCHEDULE, _queue_key(timer.name, timer.due_us, timer_id)
 
 
 def add_timer(writes: WriteSet, timer_id: int, timer: TimerRecord) -> None:
     """Add a timer. Raises LeaseLostError if it waits for a lease that has ended."""
     if timer.lease is not None and read_lease(writes.space(LEASES), timer.lease) is None:
         raise LeaseLostError(f"lease {shown(timer.lease)} has expired or was released")
-    key = timer_id.to_bytes(_TIMER_ID_SIZE)
-    writes.put(TIMERS, key, msgpack.packb(timer))
-    _index_timer(writes, key, timer, b"")
+    writes.put(TIMERS, timer_id.to_bytes(_TIMER_ID_SIZE), msgpack.packb(timer))
+    writes.put(*_index_entry(timer_id, timer), b"")
 
 
 def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
-    """Remove a timer, and return it if it was pending."""
+    """Remove a pending or failed timer, and return it if it existed."""
     if (timer := read_timer(writes.space(TIMERS), timer_id)) is not None:
-        key = timer_id.to_bytes(_TIMER_ID_SIZE)
-        writes.put(TIMERS, key, None)
-        _index_timer(writes, key, timer, None)
+        index, key = _index_entry(timer_id, timer)
+        queue_key = writes.space(BINDINGS).get(key) if index == BINDINGS else None
+        writes.put(TIMERS, timer_id.to_bytes(_TIMER_ID_SIZE), None)
+        writes.put(index, key, None)
+        if queue_key:
+            writes.put(ENDED, queue_key, None)
+            _queue_next_bound(writes, timer.name, key[:_SIZE])
+    elif (timer := read_timer(writes.space(FAILED), timer_id)) is not None:
+        writes.put(FAILED, timer_id.to_bytes(_TIMER_ID_SIZE), None)
     return timer
 
 
-def retry_timer(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
-    """Record a failed attempt, and schedule the next one with exponential backoff."""
-    if (timer := remove_timer(writes, timer_id)) is not None:
-        due_us = now_us + min(_BACKOFF_MIN_US << min(timer.attempts, 16), _BACKOFF_MAX_US)
-        error, summary = error[:_ERROR_LENGTH_MAX], summary[:_ERROR_LENGTH_MAX]
-        retry = timer._replace(due_us=due_us, attempts=timer.attempts + 1, error=error, summary=summary)
-        add_timer(writes, timer_id, retry)
-
-
 def remove_timers_of(writes: WriteSet, path: str) -> None:
-    """Remove all timers of an object."""
-    for key, data in writes.space(TIMERS).items():
-        if within(msgpack.unpackb(data)[0], path):
-            remove_timer(writes, int.from_bytes(key))
+    """Remove the pending and failed timers of an object."""
+    for timer_id, timer in chain(list_timers(writes.spaces, TIMERS), list_timers(writes.spaces, FAILED)):
+        if within(timer.name, path):
+            remove_timer(writes, timer_id)
+
+
+def _take(writes: WriteSet, timer_id: int, now_us: int) -> TimerRecord:
+    """Remove a timer that was due, and return it without a place in a queue or a lease."""
+    timer = remove_timer(writes, timer_id)
+    assert timer is not None
+    due_us = now_us if timer.due_us is None else timer.due_us
+    return timer._replace(due_us=due_us, lease=None, retry_us=None, is_waiting=False)
+
+
+def keep_waiting(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
+    """Set a timer aside that this code cannot run. That is not a failed attempt."""
+    timer = read_timer(writes.space(TIMERS), timer_id)
+    if timer is not None and not (timer.is_waiting and timer == timer.with_error(error, summary)):
+        timer = _take(writes, timer_id, now_us).with_error(error, summary)
+        add_timer(writes, timer_id, timer._replace(is_waiting=True))
+
+
+def retry_later(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
+    """Record a failed attempt, and schedule the next one with exponential backoff."""
+    timer = _take(writes, timer_id, now_us).with_error(error, summary)
+    retry_us = now_us + min(_BACKOFF_MIN_US << min(timer.attempts, 16), _BACKOFF_MAX_US)
+    add_timer(writes, timer_id, timer._replace(attempts=timer.attempts + 1, retry_us=retry_us))
+
+
+def give_up(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> dict[int, TimerRecord]:
+    """Record the last failed attempt, and move the timer to `FAILED`. Return the timers that this evicts, by id."""
+    timer = _take(writes, timer_id, now_us).with_error(error, summary)
+    if FAILED not in writes.spaces:
+        writes.add((FAILED, None, True))
+    writes.put(FAILED, timer_id.to_bytes(_TIMER_ID_SIZE), msgpack.packb(timer._replace(attempts=timer.attempts + 1)))
+    evicted = {}
+    while (failed := writes.space(FAILED)).length > FAILED_COUNT_MAX or failed.size > FAILED_SIZE_MAX:
+        oldest = int.from_bytes(next(failed.keys()))
+        evicted[oldest] = _take(writes, oldest, now_us)
+    if evicted:
+        writes.put(EVICTED, b"", (evicted_count(writes.space(EVICTED)) + len(evicted)).to_bytes(_SIZE))
+    return evicted
+
+
+def evicted_count(evicted: Space) -> int:
+    """Return the number in `EVICTED`."""
+    return int.from_bytes(evicted.get(b"") or b"")
+
+
+def retry_now(writes: WriteSet, timer_id: int) -> bool:
+    """Make a retrying, waiting or failed timer due as if it had never been tried. Return whether there is one."""
+    timer = read_timer(writes.space(TIMERS), timer_id) or read_timer(writes.space(FAILED), timer_id)
+    if timer is None or not timer.error:
+        return False
+    remove_timer(writes, timer_id)
+    add_timer(writes, timer_id, TimerRecord(timer.name, timer.arguments, timer.due_us))
+    return True
 
 
 # --- leases -----------------------------------------------------------------------------------------------------------
@@ -141,33 +273,38 @@ def read_lease(leases: Space, lease_id: int) -> LeaseRecord | None:
     return None if data is None else LeaseRecord(*msgpack.unpackb(data))
 
 
-def is_ending(expiry: Space, lease_id: int) -> bool:
-    """Return whether a lease has ended, but `expire_leases` is not done with it. Its id must not be used until then."""
-    return expiry.get(bytes(_SIZE) + lease_id.to_bytes(_SIZE)) is not None
+def _next_binding(bindings: Space, lease_key: bytes, start: bytes) -> bytes | None:
+    # No name in UTF-8 contains this byte.
+    return _first_key(bindings, start, lease_key + b"\xff")
+
+
+def has_timers(bindings: Space, lease_id: int) -> bool:
+    """Return whether timers are bound to a lease. The id of an ended lease must not be used again until they ran."""
+    key = lease_id.to_bytes(_SIZE)
+    return _next_binding(bindings, key, key) is not None
 
 
 def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> None:
-    """Grant or renew a lease, or end it if ``lease`` is None."""
-    key = lease_id.to_bytes(_SIZE)
+    """Grant or renew a lease. If ``lease`` is None, end an existing one, which makes its timers due."""
+    start = key = lease_id.to_bytes(_SIZE)
     if (old := read_lease(writes.space(LEASES), lease_id)) is not None:
         writes.put(EXPIRY, old.expires_us.to_bytes(_SIZE) + key, None)
     writes.put(LEASES, key, None if lease is None else msgpack.packb(lease))
-    writes.put(EXPIRY, (0 if lease is None else lease.expires_us).to_bytes(_SIZE) + key, b"")
+    if lease is not None:
+        writes.put(EXPIRY, lease.expires_us.to_bytes(_SIZE) + key, b"")
+        return
+    while (binding := _next_binding(writes.space(BINDINGS), key, start)) is not None:
+        name = binding[_SIZE:].partition(b".")[0].decode()
+        _queue_next_bound(writes, name, key)
+        start = _key_range(name, key)[1]
+
+
+def next_expiry_us(expiry: Space) -> float:
+    """Return the uptime at which the next lease expires, or infinity."""
+    return int.from_bytes(next(expiry.keys())[:_SIZE]) if expiry.length else math.inf
 
 
 def expire_leases(writes: WriteSet, uptime_us: int, count_max: int) -> None:
-    """End the leases that have expired, and make their timers due. Handles at most ``count_max`` of both."""
-    for lease_id in due_ids(writes.space(EXPIRY), uptime_us):
-        write_lease(writes, lease_id, None)
-        key = lease_id.to_bytes(_SIZE)
-        for binding, _ in islice(writes.space(BINDINGS).items(key, key + b"\xff" * (_TIMER_ID_SIZE + 1)), count_max):
-            timer_id = int.from_bytes(binding[_SIZE:])
-            if (timer := remove_timer(writes, timer_id)) is not None:
-                add_timer(writes, timer_id, timer._replace(due_us=0, lease=None))
-            count_max -= 1
-        if not count_max:
-            return
-        writes.put(EXPIRY, bytes(_SIZE) + key, None)
-        count_max -= 1
-        if not count_max:
-            return
+    """End up to ``count_max`` leases that have expired."""
+    for key, _ in islice(writes.space(EXPIRY).items(None, (uptime_us + 1).to_bytes(_SIZE)), count_max):
+        write_lease(writes, int.from_bytes(key[_SIZE:]), None)
