@@ -1,0 +1,60 @@
+"""``zmqraft timers``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import assert_fails_in_one_line, free_url, printed, run_command
+from support.local_cluster import wait_for
+from zmqraft import Peer, Replicated, Table, command
+from zmqraft.replicated.store import timers
+
+
+class Seats(Replicated):
+    def __init__(self) -> None:
+        self.users: Table[str, str] = Table()
+
+    @command
+    def hold(self, seat: str) -> None:
+        self.users[seat] = "ada"
+
+    @command
+    def release_later(self, seat: str, delay: float) -> None:
+        self.call_later(delay, self.release, seat)
+
+    @command
+    def release(self, seat: str) -> None:
+        if self.users.pop(seat, None) is None:
+            raise ValueError(f"{seat} is free")
+
+
+def test_list_retry_and_cancel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)
+    cluster = ("-u", url := free_url(), "-k", "s")
+
+    def listed(*options: str) -> list[Any]:
+        return [json.loads(line) for line in printed("timers", "list", *cluster, "--json", *options).splitlines()]
+
+    with Peer("a", {"a": url}, seats := Seats(), data_dir=tmp_path, secret="s") as peer, peer.lock("job", ttl=600):
+        for seat, delay in [("later", 3600), ("A1", 0), ("\x1b[2J", 0)]:
+            peer.apply(seats.release_later, seat, delay)
+        first, second, later = listed()
+        assert listed("--state", "failed") == [first, second]
+        assert first.items() >= {"command": "Seats.release", "arguments": {"seat": "A1"}, "attempts": 1}.items()
+        assert first["error"].startswith("ValueError: A1 is free")
+        assert (later["state"], later["error"]) == ("scheduled", None)
+        text = printed("timers", "list", *cluster).decode()
+        assert text.split()[:4] == [first["id"], "failed", first["due"], "Seats.release"]
+        assert "\x1b" not in text
+
+        peer.apply(seats.hold, "A1")
+        printed("timers", "retry", *cluster, first["id"])
+        wait_for(lambda: not seats.users, "the retry")
+        assert_fails_in_one_line(run_command("timers", "retry", *cluster, later["id"]), "no failed, retrying or")
+        printed("timers", "cancel", *cluster, second["id"], later["id"])
+        assert listed() == []
+        assert_fails_in_one_line(run_command("timers", "cancel", *cluster, first["id"]), "no timer has the id")

@@ -1,0 +1,124 @@
+"""``zmqraft timers``: list, retry and cancel the timers of replicated objects."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import click
+
+from zmqraft.cli.archive import backup_option, open_history, state_before
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
+from zmqraft.cli.output import Output
+from zmqraft.cli.state import render_value
+from zmqraft.replicated import Client
+from zmqraft.replicated.store.locks import LOCKS, Locks
+from zmqraft.replicated.store.objects import ClassCommand
+from zmqraft.replicated.store.records import Store, within
+from zmqraft.replicated.store.timers import FAILED, PROBLEMS, TIMERS, TimerRecord, list_timers
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+_ids_argument = click.argument("timer_ids", metavar="ID...", type=click.IntRange(min=1), nargs=-1, required=True)
+
+
+@click.group(cls=OrderedGroup)
+def timers() -> None:
+    """List, retry and cancel the timers of replicated objects."""
+
+
+@timers.command("list")
+@json_option
+@click.option(
+    "--state", "states", type=click.Choice(["scheduled", *PROBLEMS]), multiple=True, help="Only timers in this state."
+)
+@backup_option
+@cluster_options
+def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | None, as_json: bool) -> None:
+    """List the timers, in the order of their due times.
+
+    Prints the id, the state, the due time or lease, the command with its arguments, and the last error. A timer is
+    "scheduled" until its first attempt, "retrying" after its command has raised an exception, and "failed" once it is
+    no longer retried. It is "waiting" if the code of the leader cannot run it. Requires the reader role.
+    """
+    with open_history(cluster, backup) as steps:
+        store = state_before(steps, None)
+    selected = [each for each in _timers_of(store) if not states or each[1] in states]
+    selected.sort(key=lambda each: (each[2].due_us is None, each[2].due_us or 0, each[0]))
+    output = Output()
+    for fields in (_fields(*each) for each in selected):
+        if as_json:
+            output.json(fields)
+        else:
+            output.line(_describe(fields))
+
+
+@timers.command()
+@_ids_argument
+@cluster_options
+def retry(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
+    """Run failed, retrying or waiting timers again now.
+
+    The command runs on the current data. If it raises an exception again, it is retried for about three minutes.
+    Requires the admin role. Exits with 1 if there is no such timer.
+    """
+    _apply(cluster, Locks.retry_timer, timer_ids, "rescheduled", "failed, retrying or waiting timer")
+
+
+@timers.command()
+@_ids_argument
+@cluster_options
+def cancel(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
+    """Discard timers, so that their commands never run.
+
+    Requires the admin role. Exits with 1 if there is no such timer.
+    """
+    _apply(cluster, Locks.cancel_timer, timer_ids, "cancelled", "timer")
+
+
+def _apply(
+    cluster: ClusterAddress, command: ClassCommand[[int], bool], timer_ids: Sequence[int], verb: str, noun: str
+) -> None:
+    unknown = []
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        for timer_id in timer_ids:
+            if client.options(object=LOCKS).apply(command, timer_id):
+                Output().line(f"{verb} timer {timer_id}")
+            else:
+                unknown.append(str(timer_id))
+    if unknown:
+        raise click.ClickException(f"no {noun} has the id {', '.join(unknown)}; see zmqraft timers list")
+
+
+def _timers_of(store: Store) -> Iterator[tuple[int, str, TimerRecord]]:
+    for timer_id, timer in list_timers(store.spaces, TIMERS):
+        # Those of locks are the library's own.
+        if not within(timer.name, LOCKS):
+            yield timer_id, "waiting" if timer.is_waiting else "retrying" if timer.attempts else "scheduled", timer
+    for timer_id, timer in list_timers(store.spaces, FAILED):
+        yield timer_id, "failed", timer
+
+
+def _fields(timer_id: int, state: str, timer: TimerRecord) -> dict[str, Any]:
+    due = None if timer.due_us is None else _EPOCH + timedelta(microseconds=timer.due_us)
+    return {
+        # As a number, it could exceed the precision of jq and JavaScript.
+        "id": str(timer_id),
+        "state": state,
+        "due": due and due.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "lease": timer.lease,
+        "command": timer.name,
+        "arguments": render_value(timer.arguments),
+        "attempts": timer.attempts,
+        "error": timer.error or None,
+    }
+
+
+def _describe(fields: dict[str, Any]) -> str:
+    due = fields["due"] or f"lease {fields['lease']}"
+    call = f"{fields['command']} {json.dumps(fields['arguments'], ensure_ascii=False)}"
+    line = f"{fields['id']}  {fields['state']:9}  {due:24}  {call}  {fields['error'] or ''}".rstrip()
+    # Arguments and errors come from writers, who must not control the terminal.
+    return line if line.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
