@@ -26,7 +26,7 @@ class Logins(Replicated):
 
     @command
     def reset(self, user: str) -> None:
-        del self.counts[user]
+        self.counts.pop(user, None)
 
 
 logins = Logins()

@@ -38,7 +38,7 @@ class BoxOffice(Replicated):
             raise SeatUnavailableError(f"{seat} is taken")
         self.seats[seat] = Ticket(user=user, code=uuid4(), price=PRICE)
         self.by_user[user, seat] = None
-        self.call_later(HOLD_SECONDS, self.release, seat)
+        self.call_later(HOLD_SECONDS, self.expire, seat, self.seats[seat].code)
         return self.seats[seat]
 
     @command
@@ -50,6 +50,12 @@ class BoxOffice(Replicated):
             ticket.paid = True
             self.revenue += ticket.price
         return ticket
+
+    @command
+    def expire(self, seat: str, code: UUID) -> None:
+        # By now, the seat may have a newer ticket, which has its own timer.
+        if seat in self.seats and self.seats[seat].code == code:
+            self.release(seat)
 
     @command
     def release(self, seat: str) -> None:
