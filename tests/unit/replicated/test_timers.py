@@ -226,7 +226,7 @@ def test_cancel_and_drop_remove_failed_timers() -> None:
     assert [leader.apply(locks_of(leader).cancel_timer, ids[1]) for _ in range(2)] == [True, False]
     assert counts(leader) == {"failed": 1}
     leader = Leader([], leader.store)
-    assert leader.call((DROP, None, b"App")) == RETURNED
+    assert leader.call((DROP, None, b"App", b"")) == RETURNED
     assert is_empty(leader.store)
 
 

@@ -140,7 +140,7 @@ def _fire(timer_id: int, transaction: Transaction, path: str, method: Callable[.
         return transaction.invoke(path, method, arguments)
     except TypeError:
         try:
-            inspect.signature(method).bind(None, **transaction.scope.decode(arguments))
+            inspect.signature(method).bind(None, **transaction.scope.decode_arguments(arguments))
         except TypeError as error:
             raise SchemaError(f"the parameters of the command have changed since the timer was set: {error}") from None
         raise
