@@ -105,7 +105,7 @@ def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:
     caller = Caller("", "", KeyRole.WRITER)
 
     def is_admitted(number: int, count: int) -> bool:
-        before, batch = dropped["too many pending calls"], Commands(b"", 1, None, [("", None, b"")] * count)
+        before, batch = dropped["too many pending calls"], Commands(b"", 1, None, [("", None, b"", b"")] * count)
         member.on_request((b"client", number.to_bytes(4)), *encode_request(batch), caller)
         return dropped["too many pending calls"] == before
 
@@ -123,5 +123,5 @@ def test_leader_skips_batches_that_have_waited_too_long() -> None:
         scenario.cluster.run_until(lambda: bool(frames))
         return decode_response(frames).value
 
-    assert request(Commands(request(OpenSession()), 1, None, [("Bank.transfer", None, b"")], -1.0)) == (SKIPPED,)
-    assert request(Queries([("Bank.audit", None, b"")], -1.0)) == (SKIPPED,)
+    assert request(Commands(request(OpenSession()), 1, None, [("Bank.transfer", None, b"", b"")], -1.0)) == (SKIPPED,)
+    assert request(Queries([("Bank.audit", None, b"", b"")], -1.0)) == (SKIPPED,)

@@ -235,7 +235,7 @@ module.Settings = functools.partial(module.Settings, **{RELAXED_TIMEOUTS})
         leader_id = cluster.settle()[0]
         with RawClient(cluster.urls[leader_id]) as client:
             arguments = Codec([], []).encode({"size": 1, "step": 0})
-            batch = Commands(request(client, OpenSession()).value, 1, None, [("Pages.split", None, arguments)])
+            batch = Commands(request(client, OpenSession()).value, 1, None, [("Pages.split", None, arguments, b"")])
             (result,) = request(client, batch).value
         assert "Pages.split was aborted after 1 s" in str(messages.decode_refusal(result))
         cluster.running[leader_id].wait_logged(", in split")
@@ -280,7 +280,9 @@ def test_writer_forges_internal_entries(tmp_path: Path) -> None:
         with RawClient(cluster.urls["a"], keys=Keys(cluster.keys / "writer")) as writer:
             manifest = msgpack.packb({"KeyValue": [{"KeyValue": 99}, [], []]})
             assert send(writer, Announce("a", 2**56, manifest), SECRET)[0] == DENIED
-            calls = [(name, None, b"KeyValue") for name in (messages.DROP, "KeyValue.upgrade", "KeyValue.__init__")]
+            calls = [
+                (name, None, b"KeyValue", b"") for name in (messages.DROP, "KeyValue.upgrade", "KeyValue.__init__")
+            ]
             results = request(writer, Commands(request(writer, OpenSession()).value, 1, None, calls)).value
         assert [result[:1] for result in results] == [messages.REFUSED] * 3
         assert isinstance(messages.decode_refusal(results[0]), AccessDeniedError)
@@ -303,10 +305,10 @@ def test_reader_freezes_peers(tmp_path: Path) -> None:
             # The largest arguments that are decoded, and then larger ones, which are dropped.
             largest, dropped = (prefix + codec.encode(1 << 8 * size) for size in (messages.QUERY_SIZE_MAX - 99, 10**6))
             assert largest[len(prefix)] == layout.INT
-            _, frames = messages.encode_request(Queries([("KeyValue.get", None, dropped)]))
+            _, frames = messages.encode_request(Queries([("KeyValue.get", None, dropped, b"")]))
             reader.send(b"\2", OBJECT_QUERY, SECRET.encode(), *frames)
             for _ in range(5):
-                (result,) = request(reader, Queries([("KeyValue.get", None, largest)])).value
+                (result,) = request(reader, Queries([("KeyValue.get", None, largest, b"")])).value
                 with pytest.raises(DecodeError):
                     messages.decode_result(codec, result)
         assert cluster.put("a", "key")
