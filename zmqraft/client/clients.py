@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Final, Generic, Self, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
@@ -31,6 +32,9 @@ from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
 _T = TypeVar("_T")
+
+#: The most seconds by which a blocking call delays a signal handler.
+_SIGNAL_CHECK_INTERVAL: Final = 0.5
 
 
 class _BlockingStream(Generic[_T]):
@@ -198,6 +202,10 @@ class BlockingClient(ClientBase):
         """Wait for a future, and cancel it if the wait is interrupted."""
         try:
             self._driver.check_can_wait()
+            # A signal that arrives just before the thread blocks is only handled once the thread wakes up.
+            while not future.done():
+                with contextlib.suppress(TimeoutError):
+                    future.exception(_SIGNAL_CHECK_INTERVAL)
             return future.result()
         except BaseException:
             future.cancel()
