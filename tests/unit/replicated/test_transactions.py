@@ -150,6 +150,58 @@ def test_exception_names_its_origin(lab: Lab) -> None:
         lab.run(lambda app: app.table["missing"])
 
 
+class Till(Replicated):
+    def __init__(self) -> None:
+        self.revenue = 0
+
+    @command
+    def pay(self) -> None:
+        self.revenue += 12
+        raise KeyError("Z9")
+
+
+class CarelessTill(Till):
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner = Till()
+
+    @command
+    def pay(self, how: str = "super", error: bool = False) -> None:
+        calls = {"super": super().pay, "base": lambda: Till.pay(self), "inner": self.inner.pay, "deep": self.pay}
+        try:
+            calls[how]()
+        except KeyError:
+            if error:
+                raise ValueError("unknown seat") from None
+
+    @command
+    def pay_later(self) -> None:
+        self.call_later(1, self.pay)
+
+
+@pytest.mark.parametrize("how", ["super", "base", "inner", "deep"])
+def test_caught_exception_of_nested_command_fails_transaction(how: str) -> None:
+    leader = Leader({"Till": (till := CarelessTill())})
+    with pytest.raises(CommandError, match=r"nested command Till(\.inner)?\.pay raised KeyError\('Z9'\).*check the"):
+        leader.apply(till.pay, how)
+    assert (till.revenue, till.inner.revenue) == (0, 0)
+
+
+def test_outer_command_may_replace_exception_of_nested_command() -> None:
+    leader = Leader(till := CarelessTill())
+    with pytest.raises(ValueError, match="unknown seat"):
+        leader.apply(till.pay, error=True)
+
+
+def test_caught_exception_of_nested_command_fails_timer_and_upgrade() -> None:
+    leader = Leader({"Till": (till := CarelessTill())})
+    leader.apply(till.pay_later)
+    leader.pass_time(2)
+    new = type("Till", (CarelessTill,), {"version": 2, "upgrade": lambda self, _: self.pay()})()
+    assert "nested command Till.pay raised" in Leader(new, leader.store).executor.failures["Till"]
+    assert (till.revenue, new.revenue, new.version) == (0, 0, 1)
+
+
 def test_draft_is_revoked_after_its_command(lab: Lab) -> None:
     kept: list[Any] = []
     lab.run(lambda app: kept.extend([app, app.table, app.value]))

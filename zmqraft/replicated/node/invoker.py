@@ -196,7 +196,13 @@ class Invoker:
     ) -> Outcome:
         codec, size_max = transaction.definition.codec, self._limits.upgrade_size if is_bulk else SIZE_MAX
         try:
-            result = _encode_result(transaction.scope, name, transaction.run(function, args))
+            value = transaction.run(function, args)
+            if transaction.failure is not None:
+                raise CommandError(
+                    f"{name} changed nothing, because {transaction.failure}. That fails the whole transaction, even if "
+                    "the exception is caught; check the condition before the call, or return a value instead of raising"
+                )
+            result = _encode_result(transaction.scope, name, value)
             if not transaction.writes:
                 return Outcome(result)
             record = transaction.pack_in_parts(name) if is_bulk else transaction.pack(name)

@@ -18,6 +18,8 @@ from functools import cache, cached_property, wraps
 from types import FunctionType, MethodType, WrapperDescriptorType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
+from zmqraft.errors import shown
+
 _P = ParamSpec("_P")
 _R = TypeVar("_R", covariant=True)
 _S = TypeVar("_S", bound="Replicated")
@@ -59,6 +61,9 @@ class Source(Protocol):
 
 class Writer(Source, Protocol):
     """The source of a draft."""
+
+    #: Why the transaction must fail even if its command returns, or None.
+    failure: str | None
 
     def delete(self, instance: Replicated, path: str, name: str) -> None:
         """Delete an attribute."""
@@ -431,9 +436,15 @@ class BoundCommand(Generic[_P, _R]):
 
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run the command directly, which is allowed in another command and on a plain object."""
-        if (source := self.target._zmqraft_source) is not None:
-            source.writable(self.target._zmqraft_path, f"{self.method.name}()")
-        return cast(_R, self.method.function(self.target, *args, **kwargs))
+        source, path, name = self.target._zmqraft_source, self.target._zmqraft_path, self.method.name
+        writer = None if source is None else source.writable(path, f"{name}()")
+        try:
+            return cast(_R, self.method.function(self.target, *args, **kwargs))
+        except BaseException as error:
+            # Its changes cannot be undone separately, because it mutates the same values as its caller.
+            if writer is not None and writer.failure is None:
+                writer.failure = f"the nested command {path}.{name} raised {shown(error)}"
+            raise
 
 
 class _ClassMethod(Generic[_P, _R]):
@@ -506,7 +517,8 @@ def command(method: Callable[Concatenate[_S, _P], _R]) -> Command[_S, _P, _R]:
     """Mark a method that modifies the state. Call it with `Peer.apply` or `Client.apply`.
 
     A command is a transaction: if it raises, nothing changes. It takes effect at most once, but its body may run again
-    after a failover, so it must not do I/O. It may use clocks and random numbers.
+    after a failover, so it must not do I/O. It may use clocks and random numbers. If it calls another command that
+    raises, the whole transaction fails, even if it catches the exception.
 
     Args:
         method: A method of a `Replicated` subclass. All its parameters must be passable by name.

@@ -69,6 +69,7 @@ class Transaction(TransactionBase, WriteSet):
 
     context: Context
     definition: Definition
+    failure: str | None = None
     # The compiled base class cannot import these.
     _running, _table_class = running, Table
     _as_result = staticmethod(as_result)
