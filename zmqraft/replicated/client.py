@@ -188,7 +188,8 @@ class ClientBase(CallerBase):
         """Iterate over the current contents of a `Table`, and then over every change.
 
         ``target`` is the class of the object: ``client.watch(BoxOffice, "seats")``. Otherwise, the arguments and
-        guarantees are those of `Peer.watch`.
+        guarantees are those of `Peer.watch`, except that a client has no copy of the table against which to check the
+        type of a bound. It only checks the keys that arrive.
 
         Returns:
             An iterator for ``for``, or with asyncio, for ``async for``.
@@ -200,7 +201,7 @@ class ClientBase(CallerBase):
         if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
         space, bounds = f"{self._object or target.__name__}.{attribute}", key_bounds(prefix, start, stop)
-        selection = Selection(space, self._codec_of(target), *bounds, False, self._versions_of(target))
+        selection = Selection(space, self._codec_of(target), bounds, False, self._versions_of(target))
         return open_watch(self, selection, revision, timeout)
 
     def _versions_of(self, owner: type[Any]) -> dict[str, int]:

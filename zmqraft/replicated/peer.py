@@ -31,7 +31,7 @@ from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
-from zmqraft.replicated.store.collections import Table
+from zmqraft.replicated.store.collections import Table, checked_range, items_of
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
@@ -260,14 +260,15 @@ class PeerBase(CallerBase):
             An iterator for ``for``, or with asyncio, for ``async for``.
 
         Raises:
-            TypeError: The attribute is not a table, or a key has an unsupported type.
+            TypeError: The attribute is not a table, or a bound is unsupported or cannot be compared with its keys.
             ValueError: Another argument is invalid.
         """
-        path = self._path_of(target)
-        if not isinstance(getattr(target, attribute, None), Table):
+        path, keys = self._path_of(target), key_bounds(prefix, start, stop)
+        if not isinstance(table := getattr(target, attribute, None), Table):
             raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
-        definition, bounds = self._definition_of(target), key_bounds(prefix, start, stop)
-        selection = Selection(f"{path}.{attribute}", definition.codec, *bounds, True, definition.versions)
+        checked_range(items_of(table), keys)
+        definition = self._definition_of(target)
+        selection = Selection(f"{path}.{attribute}", definition.codec, keys, True, definition.versions)
         return open_watch(self, selection, revision, timeout)
 
     def _path_of(self, target: object) -> str:

@@ -22,7 +22,7 @@ from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
-from zmqraft.replicated.store.keys import decode_key, key_range, prefix_range
+from zmqraft.replicated.store.keys import KeyRange, decode_key, key_range, prefix_range
 from zmqraft.replicated.store.schema import check_versions
 from zmqraft.replicated.store.transaction import decode_at
 
@@ -64,23 +64,21 @@ class Change(Generic[_K, _V]):
 
 
 class Selection(NamedTuple):
-    """The keys ``start <= key < stop`` of a table, in their encoded form."""
+    """Some keys of a table."""
 
     space: str
     codec: Codec
-    start: bytes
-    stop: bytes | None
+    keys: KeyRange
     #: Whether the table is known to exist in this code, so that a leader without it just has older code.
     is_declared: bool
     #: The versions of the watcher's code, by path.
     versions: Mapping[str, int] = {}
 
 
-def key_bounds(prefix: Any, start: Any, stop: Any) -> tuple[bytes, bytes | None]:
+def key_bounds(prefix: Any, start: Any, stop: Any) -> KeyRange:
     """Encode the arguments that select the keys of a watch. Raises TypeError or ValueError."""
     if prefix is None:
-        first, last = key_range(start, stop)
-        return first or b"", last
+        return key_range(start, stop)
     if start is not None or stop is not None:
         raise ValueError("pass either prefix, or start and stop")
     return prefix_range(prefix)
@@ -148,7 +146,7 @@ class _Cursor:
         # The keys before ``_rest`` have been fetched up to ``_revision``. None stands for all keys.
         self._revision = revision
         self._position: Position | None = None
-        self._rest: bytes | None = selection.start
+        self._rest: bytes | None = selection.keys.start
         self._is_resuming = revision > 0
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
@@ -160,7 +158,7 @@ class _Cursor:
         self._process_id = os.getpid()
 
     async def read(self) -> Change[Any, Any]:
-        channel, (space, codec, *_) = self.caller._channel, self._selection
+        channel, (space, codec, keys, *_) = self.caller._channel, self._selection
         channel.check()
         if self._process_id != channel.process_id:
             # The response to a request from before a fork only reaches the parent.
@@ -179,6 +177,9 @@ class _Cursor:
         finally:
             self._is_reading = False
         mod_revision, key, record = self._changes[0]
+        for each in keys.incomparable:
+            if each.start <= key < each.stop:
+                raise each.error(space, key)
         # A change that cannot be decoded stays in place, because it must not be skipped.
         decode = partial(codec.decode, defaults=self._defaults)
         value = None if record is None else decode_at(decode, record, space, key)
@@ -188,7 +189,7 @@ class _Cursor:
         return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
 
     async def _fetch(self, deadline: float) -> None:
-        space, _, start, stop, *_ = self._selection
+        space, _, (start, stop, _), *_ = self._selection
         if self._rest is None:
             is_stream = self._response_count >= _STREAM_AFTER
             watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream)
@@ -209,7 +210,7 @@ class _Cursor:
             self._page = None
 
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
-        space, _, first, stop, is_declared, _ = self._selection
+        space, _, (first, stop, _), is_declared, _ = self._selection
         # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
         page = await self._send(ReadTable(space, start, start if self._is_resuming else stop), deadline)
         if page.value is None:
@@ -277,6 +278,7 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.HistoryLostError`: The watch cannot continue without skipping changes.
     - `~zmqraft.errors.CommandError`: The cluster has no such table, or a value cannot be decoded.
     - `~zmqraft.errors.SchemaError`: The data was upgraded to a higher version than this code has.
+    - `TypeError`: A key has arrived that Python could not compare with the bounds.
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """
 

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from zmqraft import Table
 from zmqraft.replicated.store.keys import KEY_BYTES_MAX, decode_key, encode_key, lookup_key, prefix_range
 
 # Small alphabets make shared prefixes likely, and contain the bytes that the encoding treats specially.
@@ -86,7 +87,8 @@ def test_preserves_order(scalars: st.SearchStrategy[Any], data: st.DataObject) -
 @given(data=st.data())
 def test_prefix_range_holds_exactly_the_matching_keys(strategy: st.SearchStrategy[Any], data: st.DataObject) -> None:
     prefix, *others = data.draw(st.lists(strategy, min_size=4, max_size=4))
-    start, stop = prefix_range(prefix)
+    start, stop, _ = prefix_range(prefix)
+    assert stop is not None
     similar = [stem + other for stem in (prefix, prefix[:-1]) for other in others]
     keys: list[Any] = [prefix, *others, *similar, "", b"", (), (prefix,), None, 0]
     for key in keys:
@@ -101,6 +103,53 @@ def test_prefix_matches_equal_values() -> None:
 def test_rejects_unsupported_prefix(prefix: Any) -> None:
     with pytest.raises(TypeError, match=r"must be a str, bytes or tuple|Supported types"):
         prefix_range(prefix)
+
+
+NAIVE = NOON.replace(tzinfo=None)
+SAMPLES = [None, 0, 1, "", "a", "a\0", b"a", UUID(int=1), NAIVE, NOON.date(), NOON, timedelta(1)]
+#: Few values, so that tuples often have equal leading elements.
+MIXED = st.recursive(st.sampled_from(SAMPLES), lambda inner: st.lists(inner, max_size=3).map(tuple), max_leaves=4)
+
+
+@given(st.lists(MIXED, max_size=3), MIXED, st.sampled_from([(), (1,), ("a", (None,))]))
+def test_range_agrees_with_python_or_raises_as_it_does(keys: list[Any], bound: Any, head: tuple[Any, ...]) -> None:
+    if head or bound is None:
+        keys, bound = [(*head, key) for key in keys], (*head, bound)
+    table = Table(dict.fromkeys(keys))
+    try:
+        below = {key for key in keys if key < bound}
+    except TypeError:
+        for bounds in ((bound, None), (None, bound)):
+            with pytest.raises(TypeError, match=r"cannot compare .* with the key"):
+                table.range(*bounds)
+    else:
+        assert (dict(table.range(stop=bound)).keys(), dict(table.range(bound)).keys()) == (below, {*keys} - below)
+
+
+def test_range_rejects_one_incomparable_key_among_many() -> None:
+    table: Table[Any, None] = Table(dict.fromkeys([*((a, b) for a in range(9) for b in range(9)), (4, "x")]))
+    assert len([*table.range((3, 5), (5, 0))]) == 14
+    with pytest.raises(TypeError, match=r"compare \(4, 2\) with the key \(4, 'x'\)"):
+        table.range((4, 2))
+
+
+def test_range_converts_or_rejects_bound_that_is_not_a_key() -> None:
+    numbers, times = Table({2: 0, 3: 0}), Table({NOON: 0})
+    assert dict(numbers.range(3.0)) == {3: 0}
+    assert [len([*times.range(NOON.replace(tzinfo=timezone(timedelta(hours=h))))]) for h in (-1, 0, 1)] == [0, 1, 1]
+    with pytest.raises(TypeError, match="float"):
+        numbers.range(2.5)
+
+
+@pytest.mark.parametrize(("key", "prefix"), [("a", b"a"), (("a", 1), "a"), ("a", ("a",)), ((1, NOON), (1, "a"))])
+def test_prefix_rejects_other_type(key: Any, prefix: Any) -> None:
+    with pytest.raises(TypeError, match="cannot compare"):
+        Table({key: 0}).prefix(prefix)
+
+
+def test_prefix_allows_optional_element() -> None:
+    table: Table[Any, int] = Table({(None, 1): 1, ("ada", 2): 2})
+    assert [[value for _, value in table.prefix((user,))] for user in (None, "ada")] == [[1], [2]]
 
 
 def test_storage_format_is_stable() -> None:

@@ -187,9 +187,7 @@ class Cluster(BlockingCaller):
     def watch(
         self, prefix: str = "", revision: int = 0, *, timeout: float = 1, is_declared: bool = False
     ) -> Watch[Any, Any]:
-        return open_watch(
-            self, Selection(SPACE, CODEC, *key_bounds(prefix, None, None), is_declared), revision, timeout
-        )
+        return open_watch(self, Selection(SPACE, CODEC, key_bounds(prefix, None, None), is_declared), revision, timeout)
 
     def contents(self, prefix: str, revision: float = math.inf) -> dict[str, Any]:
         values = {key: value for at, key, value in self.history if at <= revision and key.startswith(prefix)}

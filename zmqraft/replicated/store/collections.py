@@ -19,8 +19,9 @@ from collections.abc import (
 )
 from typing import Any, Final, Self, TypeVar, overload
 
+from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.kernel import Items, simple_key
-from zmqraft.replicated.store.keys import decode_key, encode_key, key_range, lookup_key, prefix_range
+from zmqraft.replicated.store.keys import KeyRange, decode_key, encode_key, key_range, lookup_key, prefix_range
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
 _K = TypeVar("_K")
@@ -40,10 +41,19 @@ def keys_of(items: Items, *, reverse: bool = False) -> Iterator[bytes]:
             raise RuntimeError(f"{items.path or 'the collection'} changed size during iteration")
 
 
-def _range(items: Items, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[tuple[Any, Any]]:
+def checked_range(items: Items, keys: KeyRange) -> KeyRange:
+    """Return a range, or raise TypeError if Python could not compare one of its bounds with all keys."""
+    space = items.space
+    for each in keys.incomparable:
+        for key, _ in tree.items(space.records, each.start, each.stop):
+            raise each.error(items.path, key)
+    return keys
+
+
+def _range(items: Items, keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
     space = items.space
-    for key, data in space.items(start, stop, reverse=reverse):
+    for key, data in space.items(keys.start, keys.stop, reverse=reverse):
         if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
             yield decode_key(key), value
 
@@ -200,8 +210,11 @@ class Table(MutableMapping[_K, _V]):
 
         Returns:
             An iterator of ``(key, value)`` pairs.
+
+        Raises:
+            TypeError: A bound is not a valid key, or Python could not compare it with every key of the table.
         """
-        return _range(self._items, *key_range(start, stop), reverse)
+        return _range(self._items, checked_range(self._items, key_range(start, stop)), reverse)
 
     def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.
@@ -212,8 +225,11 @@ class Table(MutableMapping[_K, _V]):
 
         Returns:
             An iterator of ``(key, value)`` pairs.
+
+        Raises:
+            TypeError: As for `range`, except that None in a tuple may stand in for any type.
         """
-        return _range(self._items, *prefix_range(prefix), reverse)
+        return _range(self._items, checked_range(self._items, prefix_range(prefix)), reverse)
 
     def keys_with_prefix(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[_K]:
         """Iterate over the keys that `prefix` would yield, without decoding their values.

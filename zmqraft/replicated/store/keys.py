@@ -16,12 +16,14 @@ A key is one tag byte and a body:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum
 from numbers import Number
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
+
+from zmqraft.errors import shown
 
 #: The maximum size of an encoded key.
 KEY_BYTES_MAX: Final = 64 * 1024
@@ -128,14 +130,37 @@ def lookup_key(key: object) -> bytes | None:
         return None
 
 
-def key_range(start: object, stop: object) -> tuple[bytes | None, bytes | None]:
+class Incomparable(NamedTuple):
+    """The keys with ``start <= encoded < stop``, which Python cannot compare with ``bound``."""
+
+    start: bytes
+    stop: bytes
+    bound: object
+
+    def error(self, path: str, key: bytes) -> TypeError:
+        """Return the error for one of these keys in the table at ``path``."""
+        return TypeError(
+            f"cannot compare {shown(self.bound)} with the key {shown(decode_key(key))} of {path or 'the table'}; use a "
+            "bound of the same type as the keys, or for tuple keys, a tuple with elements of the same types"
+        )
+
+
+class KeyRange(NamedTuple):
+    """The keys with ``start <= encoded < stop``. It is only valid for a table that has no ``incomparable`` keys."""
+
+    start: bytes
+    stop: bytes | None
+    incomparable: list[Incomparable]
+
+
+def key_range(start: object, stop: object) -> KeyRange:
     """Encode the bounds of a range, where None is no bound. Raises the errors of `encode_key`."""
-    first, last = (None if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
-    return first, last
+    first, last = (b"" if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
+    return KeyRange(first, last or None, [*_incomparable(start, first), *_incomparable(stop, last)])
 
 
-def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> tuple[bytes, bytes]:
-    """Return the bounds ``start <= encoded < stop`` of all keys that start with a prefix.
+def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
+    """Return the range of all keys that start with a prefix.
 
     A str or bytes prefix matches keys of that type, and a tuple matches whole leading elements of tuples. As in
     `lookup_key`, equal values of other types match, too.
@@ -148,11 +173,27 @@ def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> tuple[bytes, bytes]:
         raise TypeError(f"a key prefix must be a str, bytes or tuple, not {type(prefix).__name__}")
     # If there is no equal key, `encode_key` raises the error that says why.
     start = lookup_key(prefix) or encode_key(prefix)
+    incomparable = [*_incomparable(prefix, start, is_prefix=True)]
     if isinstance(prefix, tuple):
         # This also excludes keys in which the last string of the prefix continues with an escaped 00.
-        return start[:-1], start[:-1] + b"\xff"
+        return KeyRange(start[:-1], start[:-1] + b"\xff", incomparable)
     stem = start.rstrip(b"\xff")
-    return start, stem[:-1] + bytes([stem[-1] + 1])
+    return KeyRange(start, stem[:-1] + bytes([stem[-1] + 1]), incomparable)
+
+
+def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Iterator[Incomparable]:
+    """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
+    offset = 0
+    while offset < len(data):
+        head, tag = data[:offset], data[offset : offset + 1]
+        # The elements of a prefix are only tested for equality, so an index may have an optional one.
+        allows_none = is_prefix and offset > 0
+        if tag != _END and not (allows_none and tag == _NONE):
+            yield Incomparable(head + (_BYTES if allows_none else _NONE), head + tag, bound)
+            yield Incomparable(head + bytes([tag[0] + 1]), head + b"\xff", bound)
+        if not data.startswith(_TUPLE):
+            return
+        offset = offset + 1 if tag in (_TUPLE, _END) else _decode(data, offset, 0)[1]
 
 
 def _encode(key: Any, depth: int) -> bytes:
