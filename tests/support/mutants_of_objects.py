@@ -12,6 +12,7 @@ from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import Leader
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.messages import Status
+from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
@@ -76,6 +77,11 @@ OBJECTS = (
         "objects: a call returns before the local replica includes it",
         "",
         changed(CallSession, "_complete", "self.applied is None", "True"),
+    ),
+    Mutant(
+        "objects: a process reads its replica before it has caught up",
+        "",
+        changed(Node, "_catch_up", "position is None or not replica.state.position.covers(position)", "False"),
     ),
     # At most once, with the result.
     Mutant(

@@ -133,7 +133,8 @@ class Peer(PeerBase, _AsyncCaller):
         plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``.
-        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead.
+        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead, and reads raise
+            `~zmqraft.errors.RequestTimeoutError` at once until the peer has caught up, as after `refresh`.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
     Raises:
@@ -250,8 +251,8 @@ class Peer(PeerBase, _AsyncCaller):
             target: One of this peer's objects.
 
         Returns:
-            An iterator that yields the revision of the last write to the object, once immediately and then after each
-            change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
+            An iterator that yields the revision of the last write to the object, once the peer has caught up and then
+            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
         """
         return self._changes(target)
 
@@ -267,7 +268,7 @@ class Observer(ObserverBase, Peer):
         secret: The cluster secret. Required unless ``keys`` is given.
         keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
         types: Value classes to support in addition to those in the annotations and the module of an object.
-        wait: Whether `start` waits until the observer has caught up.
+        wait: Whether `start` waits until the observer has caught up. If False, reads raise until then, as with `Peer`.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
     Raises:

@@ -33,6 +33,7 @@ from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.collections import Table, checked_range, items_of
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
+from zmqraft.replicated.store.records import TABLE
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import (
@@ -179,7 +180,7 @@ class PeerBase(CallerBase):
         self._wait = wait
         # By method and the id of its object, which the view keeps alive.
         self._commands: dict[tuple[int, Method], Callee] = {}
-        self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise)
+        self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise, timeout=self._timeout)
 
     @property
     def id(self) -> str:
@@ -201,7 +202,8 @@ class PeerBase(CallerBase):
         Register it before starting the peer, so that it misses no event:
 
         - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. It
-          occurs only in the voting peer, not in an `Observer` or in standby worker processes.
+          occurs only in the voting peer, not in an `Observer` or in standby worker processes. Events from before the
+          peer has caught up are delivered once it has.
         - ``"failure"`` passes a `~zmqraft.errors.PeerFailedError` when the peer has stopped by itself, as after a disk
           error. End the process then, so that its supervisor restarts it.
 
@@ -264,10 +266,12 @@ class PeerBase(CallerBase):
             ValueError: Another argument is invalid.
         """
         path, keys = self._path_of(target), key_bounds(prefix, start, stop)
-        if not isinstance(table := getattr(target, attribute, None), Table):
-            raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
-        checked_range(items_of(table), keys)
         definition = self._definition_of(target)
+        # A watch may be created before the objects can be read.
+        if self._channel.has_caught_up or definition.initial_record(path, attribute.encode()) != TABLE:
+            if not isinstance(table := getattr(target, attribute, None), Table):
+                raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
+            checked_range(items_of(table), keys)
         selection = Selection(f"{path}.{attribute}", definition.codec, keys, True, definition.versions)
         return open_watch(self, selection, revision, timeout)
 
@@ -304,7 +308,7 @@ class PeerBase(CallerBase):
         try:
             while True:
                 channel.check()
-                if (revision := channel.view.current().changed_at(path)) == seen:
+                if not channel.has_caught_up or (revision := channel.view.current().changed_at(path)) == seen:
                     await signal.wait()
                 else:
                     seen = revision
@@ -399,7 +403,8 @@ class Peer(PeerBase, Locking):
         plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``.
-        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead.
+        wait: Whether `start` waits until the peer is `ready`. If False, the first calls and reads wait instead, and
+            raise `~zmqraft.errors.RequestTimeoutError` after ``timeout``.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
     Raises:
@@ -502,8 +507,8 @@ class Peer(PeerBase, Locking):
             target: One of this peer's objects.
 
         Returns:
-            An iterator that yields the revision of the last write to the object, once immediately and then after each
-            change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
+            An iterator that yields the revision of the last write to the object, once the peer has caught up and then
+            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
         """
         return iterate(self._changes(target).__anext__)
 
@@ -525,7 +530,7 @@ class Observer(ObserverBase, Peer):
         secret: The cluster secret. Required unless ``keys`` is given.
         keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
         types: Value classes to support in addition to those in the annotations and the module of an object.
-        wait: Whether `start` waits until the observer has caught up.
+        wait: Whether `start` waits until the observer has caught up. If False, the first calls and reads wait instead.
         timeout: The default time limit of each call in seconds, or None for no limit.
 
     Raises:

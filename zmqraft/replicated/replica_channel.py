@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
+from concurrent import futures
 from typing import Final
 
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.io.io_thread import check_process
+from zmqraft.errors import RequestTimeoutError
 from zmqraft.replicated.calls import (
     Channel,
     check_not_in_command,
@@ -27,16 +30,23 @@ class ReplicaChannel(Channel):
     """Connects a node with the application: its objects, its calls and its callbacks.
 
     If ``is_stepwise``, the objects only advance in the driver's thread. In an event loop, that is between two awaits.
+    Otherwise, a read waits up to ``timeout`` seconds for the first catch-up.
     """
 
-    def __init__(self, node: Node, *, is_stepwise: bool) -> None:
+    def __init__(self, node: Node, *, is_stepwise: bool, timeout: float) -> None:
         super().__init__(node.new_session())
         self.node = node
         self.random = node.platform.random
         self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
+        self.view.is_starting = True
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
         self.watchers: dict[Callable[[], None], None] = {}
+        self._is_stepwise, self._timeout = is_stepwise, timeout
+        # The id of the process that has passed `_check_readable`.
+        self._reader_id = 0
+        # The "leader" events that wait for the first catch-up, because their callbacks may read the objects.
+        self._leader_events: deque[tuple[str | None, str]] = deque()
         # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
         self._shown: Store | None = None
         self._shown_lock = threading.RLock()
@@ -50,7 +60,8 @@ class ReplicaChannel(Channel):
         """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
         self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
         self.node.on_change = self._on_change
-        self.node.on_leader = lambda *leader: driver.post(lambda _: self.events.emit("leader", *leader))
+        self.node.on_leader = self._on_leader
+        self.node.started.add_done_callback(lambda _: driver.post(self._update))
 
     def close(self) -> None:
         """Fail the pending calls and stop the driver, after the node has stopped."""
@@ -72,12 +83,42 @@ class ReplicaChannel(Channel):
         if self._is_open:
             check_process(self.process_id, "peer")
 
-    def _store(self) -> Store:
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the replica has everything that was committed before the start, so that it may be read."""
+        started = self.node.started
+        return self.session.has_applied or (started.done() and started.exception() is None)
+
+    def _check_readable(self) -> None:
+        """Wait for the first catch-up if the caller may block, and raise unless it has happened."""
         self.check_process()  # In a forked child, the state would never change again.
+        node = self.node
+        # The catch-up depends on the library's own threads, which can get here through a callback or a log handler.
+        may_wait = not self._is_stepwise and not threading.current_thread().name.lower().startswith("zmqraft")
+        if may_wait and node.phase is _RUNNING and not self.has_caught_up:
+            futures.wait([node.started], min(self._timeout, threading.TIMEOUT_MAX))
+        if not self.has_caught_up:
+            raise node.error or self._not_caught_up(may_wait)
+        self._reader_id, self.view.is_starting = os.getpid(), False
+
+    def _not_caught_up(self, has_waited: bool) -> RequestTimeoutError:
+        problem = self.node.problem or "no leader has responded, or the data is still loading"
+        when = f"within {self._timeout:g} s" if has_waited else "yet"
+        remedy = "`await peer.refresh()` first, or check `peer.ready`" if self._is_stepwise else "check `peer.ready`"
+        error = RequestTimeoutError(
+            f"cannot read the objects: {self.node.id} has not caught up with the cluster {when} ({problem}); {remedy}"
+        )
+        error.problem = problem
+        return error
+
+    def _store(self) -> Store:
+        if self._reader_id != os.getpid():
+            self._check_readable()
         return self.node.replica.state.store
 
     def _stepwise_store(self) -> Store:
-        self.check_process()
+        if self._reader_id != os.getpid():
+            self._check_readable()
         if (store := self._shown) is None:
             with self._shown_lock:
                 store = self._shown = self._shown or self.node.replica.state.store
@@ -89,6 +130,10 @@ class ReplicaChannel(Channel):
         with self._shown_lock:
             self._shown = None
         return position
+
+    def _on_leader(self, leader_id: str | None, reason: str) -> None:
+        self._leader_events.append((leader_id, reason))
+        self.driver.post(self._update)
 
     def _on_change(self) -> None:
         node = self.node
@@ -112,6 +157,8 @@ class ReplicaChannel(Channel):
         self.session.set_route(self._route, now)
         for watcher in [*self.watchers]:
             watcher()
+        while self._leader_events and self.has_caught_up:
+            self.events.emit("leader", *self._leader_events.popleft())
         if self.node.phase is Phase.FAILED and not self._has_failed:
             self._has_failed = True
             self.events.emit("failure", self.node.error)

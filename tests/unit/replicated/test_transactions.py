@@ -371,11 +371,14 @@ def test_view_is_read_only(lab: Lab, source: str) -> None:
         exec(source, {"app": lab.app})
 
 
-def test_table_from_before_the_start_is_read_only() -> None:
-    table = (app := App()).table
+@pytest.mark.parametrize(
+    "source", ["t['b'] = 1", "t['a']", "'a' in t", "t.get('a')", "[*t]", "bool(t)", "t.range()", "q[0]", "q.append(1)"]
+)
+def test_collection_from_before_the_start_is_unusable(source: str) -> None:
+    names = {"t": (app := App()).table, "q": app.queue}
     Leader(app)
-    with pytest.raises(RuntimeError, match=r"App\.table is read-only"):
-        table["b"] = 1
+    with pytest.raises(RuntimeError, match=r"reference to App\.(table|queue) is from before .* read the attribute"):
+        exec(source, names)
 
 
 def test_view_decodes_attribute_only_after_it_has_changed(lab: Lab) -> None:

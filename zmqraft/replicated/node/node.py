@@ -151,6 +151,8 @@ class Node:
         #: Completes when the node has caught up for the first time, or has stopped before that.
         self.started: Future[None] = Future()
         self.started.set_running_or_notify_cancel()
+        #: Until then, the likely reason for the wait, if known.
+        self.problem: str | None = None
         #: Called in any thread after the state, the route or the phase has changed.
         self.on_change: Callable[[], None] = lambda: None
         #: Called in the peer's thread with the id of a new leader, or None, and the reason.
@@ -365,10 +367,13 @@ class Node:
             if self.started.done():
                 return
             # A peer that is not admitted logs its own reason, and so does the member on behalf of a standby worker.
-            is_explained = self.source is Source.STANDBY or (self.peer is not None and not self.peer.is_admitted)
-            if not is_explained and (problem := self._session.explain()) not in (None, logged):
-                logged = problem
-                logger.warning("%s: waiting for a majority: %s", self.id, problem)
+            if self.peer is not None and not self.peer.is_admitted:
+                self.problem = "it is not admitted yet, and its log says why"
+                continue
+            self.problem = self._session.explain()
+            if self.source is not Source.STANDBY and self.problem not in (None, logged):
+                logged = self.problem
+                logger.warning("%s: waiting for a majority: %s", self.id, logged)
 
     def _catch_up(self, replica: Replica) -> Routine[None]:
         """Show a replica to the application once it has everything that was committed before now."""

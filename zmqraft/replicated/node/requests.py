@@ -209,6 +209,8 @@ class CallSession(ClientSession):
         self.post: Callable[[Callable[[float], object]], None]
         #: If set, a call only completes once this returns a position that covers it, so that local reads include it.
         self.applied: Callable[[], Position] | None = None
+        #: Whether `applied` has covered a call, and so everything that was committed before this session began.
+        self.has_applied = False
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
         #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
@@ -280,6 +282,7 @@ class CallSession(ClientSession):
             self._unapplied = deque(each for each in waiting if not applied.covers(each[0]))
             for position, calls, results in waiting:
                 if applied.covers(position):
+                    self.has_applied = True
                     _resolve(zip(calls, results, strict=True))
 
     def tick(self, now: float) -> None:

@@ -17,7 +17,7 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
-from typing import Any, Final, Self, TypeVar, overload
+from typing import Any, Final, NoReturn, Self, TypeVar, overload
 
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.kernel import Items, simple_key
@@ -365,6 +365,26 @@ def as_result(value: Any) -> Any:
 def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
     """Return the storage of a collection."""
     return collection._items
+
+
+class _Detached:
+    """Takes the place of the `Items` of a collection that can no longer be used."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+
+    def __getattr__(self, _: object = None) -> NoReturn:
+        raise RuntimeError(
+            f"this reference to {self.path} is from before the object was passed to a peer, so it is not replicated; "
+            "read the attribute again"
+        )
+
+    __contains__ = __len__ = __getattr__
+
+
+def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> None:
+    """Let every use of a collection that ``__init__`` has created raise RuntimeError."""
+    collection._items = _Detached(path)  # type: ignore[assignment]
 
 
 def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:

@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, Self
 
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Versioning
-from zmqraft.replicated.store.collections import Queue, Table, attach, items_of
+from zmqraft.replicated.store.collections import Queue, Table, attach, detach, items_of
 from zmqraft.replicated.store.kernel import Items
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
@@ -109,6 +109,8 @@ class View:
     """The `Source` of read-only instances. ``latest`` returns the store that they show."""
 
     def __init__(self, catalog: Catalog, latest: Callable[[], Store], wall_seconds: Callable[[], float]) -> None:
+        #: Whether ``latest`` may still wait for the cluster, or raise.
+        self.is_starting = False
         self._latest = latest
         self._definitions = catalog.definitions
         self._wall_seconds = wall_seconds
@@ -121,8 +123,8 @@ class View:
             self._instances[path] = bind(instance, self, path)
             for name, value in attributes_of(instance).items():
                 if isinstance(value, (Table, Queue)):
-                    # The application may have kept a reference, through which changes would be lost.
-                    items_of(value).owner, items_of(value).path = self, f"{path}.{name}"
+                    # The application may have kept a reference, which would show the initial items forever.
+                    detach(value, f"{path}.{name}")
             attributes_of(instance).clear()
 
     def instance(self, path: str) -> Replicated:
@@ -187,13 +189,20 @@ class View:
         return _Pin(self, True)
 
     def writable(self, path: str, name: str) -> NoReturn:
-        self.current()
+        if running.source is not None:
+            self.current()
         if name.endswith("()"):
             raise RuntimeError(f"{path}.{name} cannot be called outside a command; use peer.apply()")
         label = f"{path}.{name}" if name else path
         raise RuntimeError(f"{label} is read-only outside a command; change it in a @command, with peer.apply()")
 
     def load(self, instance: Replicated, path: str, name: str) -> Any:
+        if self.is_starting:
+            # These need no state: naming a nested command for `apply`, and probes for names such as `__wrapped__`.
+            if f"{path}.{name}" in self._instances:
+                return self._instances[f"{path}.{name}"]
+            if name.startswith("__") and self._definition(path).initial_record(path, name.encode()) is None:
+                raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
         spaces: dict[str, Space] = self.current().spaces
         reader = self.reader(path, spaces)
         space, cached = spaces.get(path), reader.attributes.get((path, name))

@@ -191,7 +191,8 @@ class Applications:
             config = NodeConfig(host.id, dict(host.settings.peer_urls), SECRET, open_peer, limits=self._limits)
         node = Node(config, new_catalog(code), process)
         caller = self._random.choice((SimulatedObjectPeer, StepwiseObjectPeer))(process, node)
-        self._all.append(app := Application(process, code, caller, node.catalog.instances["Bank"], node, config.peers))
+        bank = node.catalog.instances["Bank"]
+        self._all.append(app := Application(process, code, caller, bank, node, config.peers, self.history.length))
         on_change = node.on_change
 
         def check() -> None:
@@ -366,7 +367,7 @@ class Applications:
     async def _read(self, app: Application) -> bool:
         """Make a linearizable read, and return whether it has succeeded."""
         history, was_recovered, length = self.history, self.history.is_recovered, self.history.length
-        if app.node is not None and app.seen is not None:
+        if app.node is not None and app.seen is not None and app.caller._channel.has_caught_up:
             self._read_locally(app, 0)
         try:
             caller = self._caller(app)
