@@ -17,7 +17,7 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
-from typing import Any, Final, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.kernel import Items, simple_key
@@ -257,6 +257,12 @@ class Queue(MutableSequence[_V]):
 
     __slots__ = ("_first", "_items")
     __zmqraft_not_a_value__ = "a Queue must be an attribute of a Replicated object; use list(queue) for a copy"
+    #: Always None, as for a deque without a size limit.
+    maxlen: None = None
+
+    if not TYPE_CHECKING:
+        # Serializers such as FastAPI's try `dict(value)` for unknown classes, which would merge a queue of pairs.
+        __class__ = property(lambda _: deque)
 
     def __init__(self, items: Iterable[_V] = (), /) -> None:
         # The keys are consecutive integers from ``_first``.

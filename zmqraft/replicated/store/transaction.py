@@ -48,7 +48,8 @@ def is_convertible(value: object, marker: bytes | None) -> bool:
     """Return whether a plain value can become the collection that ``marker`` stands for, without a loss."""
     if marker == TABLE:
         return isinstance(value, dict)
-    return marker == QUEUE and (isinstance(value, list) or (isinstance(value, deque) and value.maxlen is None))
+    is_deque = issubclass(type(value), deque)  # A Queue only passes for one with isinstance().
+    return marker == QUEUE and (isinstance(value, list) or (is_deque and getattr(value, "maxlen", None) is None))
 
 
 def decode_at(decode: Callable[[bytes], Any], data: bytes, path: str, key: bytes | None = None) -> Any:

@@ -50,6 +50,9 @@ def read_only_class(base: type, thaw: Callable[[Any], Any], **methods: Any) -> t
         "__copy__": lambda self: thaw(self),
         **methods,
     }
+    # orjson does not look for this in base classes.
+    if "__dataclass_fields__" in vars(base):
+        namespace["__dataclass_fields__"] = vars(base)["__dataclass_fields__"]
     # This bypasses custom metaclasses: that of pydantic would build the whole model again.
     create: Any = ABCMeta.__new__ if isinstance(base, ABCMeta) else type.__new__
     subclass: type = create(type(base), base.__name__, (ReadOnly, base), namespace)
