@@ -200,7 +200,7 @@ class ClosedError(RequestError):
 class CommandError(ZmqRaftError):
     """A command or query failed, and nothing was changed.
 
-    Either the leader refused or aborted the call, or it raised an exception whose class this process does not have.
+    Either the leader refused or aborted the call, or it raised an exception that this process cannot represent.
     Only a `DecodeError` about a result can follow a call that has succeeded, and then it says so.
     """
 

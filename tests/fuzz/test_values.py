@@ -96,8 +96,10 @@ def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> N
 
 def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
     codec = CODECS[-1]
+    with pytest.raises(ValueError, match="greater than 0") as invalid:
+        values.Checked(0)
     errors = [values.SoldOutError("A1", 5), OSError(2, "a", "b"), KeyError(values.Point(1)), SyntaxError("a")]
-    records = [codec.encode_error(error) for error in errors]
+    records = [codec.encode_error(error) for error in (*errors, invalid.value)]
 
     def check(data: Any) -> None:
         error = codec.decode_error(data)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
+import decimal
 import enum
 import functools
 import json
 import pickle
 import re
 import sys
+import traceback
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
@@ -29,6 +31,7 @@ import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from pydantic_core import PydanticCustomError
 
 from support import values
 from support.builds import BUILDS
@@ -687,6 +690,80 @@ def test_known_exception_keeps_type_arguments_attributes_and_notes(codec: Codec,
 def test_unknown_or_misleading_exception_becomes_command_error(codec: Codec, cls: type[BaseException]) -> None:
     back = codec.decode_error(codec.encode_error(cls("why")))
     assert (type(back), str(back)) == (CommandError, f"{cls.__name__}: why")
+
+
+@pytest.mark.parametrize(
+    ("error", "base"),
+    [
+        (json.JSONDecodeError("Expecting value", "x", 0), ValueError),
+        (decimal.InvalidOperation([decimal.ConversionSyntax]), ArithmeticError),
+        (decimal.DivisionByZero("x / 0"), ZeroDivisionError),
+        (type("Gone", (values.SoldOutError,), {})("A1", 5), values.SoldOutError),
+        (type("Custom", (ValueError,), {"__str__": lambda _: "custom"})(1, 2), ValueError),
+        (type("SoldOutError", (ValueError,), {})("another class of that name"), ValueError),
+        (type("Slow", (TimeoutError, ValueError), {})("why"), CommandError),
+    ],
+    ids=repr,
+)
+def test_unknown_exception_becomes_nearest_known_base(codec: Codec, error: Exception, base: type) -> None:
+    back = codec.decode_error(codec.encode_error(error))
+    assert type(back) is base
+    assert type(error).__name__ in "".join(traceback.format_exception_only(back))
+    assert vars(error).items() <= vars(back).items()
+    assert str(back).endswith(str(error))
+
+
+class Order(pydantic.BaseModel):
+    counts: list[Annotated[int, pydantic.Field(ge=0)]] = []
+    note: str = ""
+
+    @pydantic.field_validator("note")
+    @classmethod
+    def check(cls, note: str) -> str:
+        if note == "custom":
+            raise PydanticCustomError("rude", "{word} is rude", {"word": note})
+        raise ValueError(f"{note} is wrong")
+
+
+def validation_errors(codec: Codec, function: Callable[[], object]) -> tuple[Any, Any]:
+    """Return the ValidationError of a function, and what a caller gets."""
+    with pytest.raises(pydantic.ValidationError) as raised:
+        function()
+    back = codec.decode_error(data := codec.encode_error(raised.value))
+    assert len(data) < 250_000
+    assert type(back) is pydantic.ValidationError
+    return raised.value, back
+
+
+@pytest.mark.parametrize("data", [{"counts": [-1, "x"]}, {"note": "plain"}, {"note": "custom"}, {"note": Point(1)}, 5])
+def test_validation_error_keeps_its_details(codec: Codec, data: Any) -> None:
+    error, back = validation_errors(codec, lambda: Order.model_validate(data))
+    assert (str(back), repr(back.errors()), back.json()) == (str(error), repr(error.errors()), error.json())
+
+
+def test_validation_error_keeps_message_about_json(codec: Codec) -> None:
+    error, back = validation_errors(codec, lambda: Order.model_validate_json('{"counts": 1}'))
+    assert back.errors(include_url=False) == error.errors(include_url=False)
+
+
+def test_validation_error_keeps_input_hidden(codec: Codec) -> None:
+    adapter = pydantic.TypeAdapter(int, config={"hide_input_in_errors": True})
+    error, back = validation_errors(codec, lambda: adapter.validate_python("password"))
+    assert str(back) == str(error)
+
+
+def test_validation_error_is_bounded(codec: Codec) -> None:
+    error, back = validation_errors(codec, lambda: Order.model_validate({"counts": [Path("a"), *["x" * 5000] * 999]}))
+    assert back.errors(include_input=False) == error.errors(include_input=False)[:256]
+    assert back.errors()[0]["input"] == "PosixPath('a')"
+    assert back.__notes__ == ["744 more validation errors were left out"]
+
+
+def test_validation_error_without_pydantic_is_value_error(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
+    error, _ = validation_errors(codec, lambda: Order(counts=[-1]))
+    data = codec.encode_error(error)
+    monkeypatch.setitem(sys.modules, "pydantic_core", None)
+    assert (type(back := codec.decode_error(data)), str(back)) == (ValueError, str(error))
 
 
 def test_exception_is_bounded_and_leaves_out_what_cannot_be_encoded(codec: Codec) -> None:

@@ -130,10 +130,10 @@ class Codec:
 
     def encode_error(self, error: BaseException) -> bytes:
         """Encode an exception, without the attributes that are unsupported or too large. Never raises."""
-        return self.encode(split_error(error, self.encode))
+        return self.encode(split_error(error, self._exceptions, self.encode))
 
     def decode_error(self, data: bytes) -> Exception:
-        """Return an exception of the original type, or a `CommandError` if that is unknown or would mislead."""
+        """Return an exception of the nearest known class, or a `CommandError` if there is none or it would mislead."""
         try:
             return join_error(self.decode(data), self._exceptions, self.decode)
         except (DecodeError, ValueError) as error:

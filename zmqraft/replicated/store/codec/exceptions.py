@@ -1,16 +1,18 @@
 """Carries the exception of a command to its caller.
 
-An exception is a tuple of its name, message, arguments, attributes and notes. Each argument and attribute is encoded
-separately, so that one that cannot be encoded or decoded does not take the others with it.
+An exception is a tuple of its name, the names of the classes that may stand for it (nearest first), its message,
+arguments, attributes and notes, and the details of a pydantic ValidationError. Each value is encoded separately, so
+that one that cannot be encoded or decoded does not take the others with it.
 """
 
 from __future__ import annotations
 
 import builtins
+import sys
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from zmqraft import errors
 from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError, ZmqRaftError, shown
@@ -22,79 +24,168 @@ _VALUES_SIZE_MAX: Final = 64 * 1024
 _TEXT_LENGTH_MAX: Final = 4096
 #: The maximum number of arguments, of attributes, and of notes.
 _COUNT_MAX: Final = 32
+#: The maximum number of errors in a pydantic ValidationError, and the length of each part of their locations.
+_LINES_MAX: Final = 256
+_LOCATION_LENGTH_MAX: Final = 256
 #: A caller would mistake these for a failure of the call itself, or they cannot leave a coroutine.
 _MISLEADING: Final = (TimeoutError, ConnectionError, StopIteration, StopAsyncIteration, CancelledError, ZmqRaftError)
 _RAISED_BY_COMMANDS: Final = (CommandError, LeaseLostError, AccessDeniedError)
 
+_Classes: TypeAlias = dict[str, type[Any]]
 
-def exception_classes(found: dict[str, list[type]]) -> dict[str, type[Any]]:
+
+def exception_classes(found: dict[str, list[type]]) -> _Classes:
     """Return the classes that may be raised in a caller, by name."""
     candidates = [*vars(builtins).values(), *vars(errors).values(), *(cls for cls, *tied in found.values() if not tied)]
     return {
         _name_of(cls): cls
         for cls in candidates
-        if isinstance(cls, type)
-        and issubclass(cls, Exception)
-        and (issubclass(cls, _RAISED_BY_COMMANDS) or not issubclass(cls, _MISLEADING))
+        if isinstance(cls, type) and issubclass(cls, Exception) and not _is_misleading(cls)
     }
 
 
-def split_error(error: BaseException, encode: Callable[[Any], bytes]) -> tuple[Any, ...]:
-    """Return an exception as plain values of bounded size."""
-    message, args, attributes, notes = "", [], {}, []
-    budget = _VALUES_SIZE_MAX
+class _Budget:
+    """Encodes values until their total size reaches the limit."""
 
-    def encoded(value: object) -> bytes | None:
-        nonlocal budget
+    def __init__(self, encode: Callable[[Any], bytes]) -> None:
+        self._encode = encode
+        self._remaining = _VALUES_SIZE_MAX
+
+    def encode(self, value: object) -> bytes | None:
+        """Return None if the value is unsupported or too large."""
         with suppress(Exception):
-            if len(data := encode(value)) <= budget:
-                budget -= len(data)
+            if len(data := self._encode(value)) <= self._remaining:
+                self._remaining -= len(data)
                 return data
         return None
 
+
+def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any], bytes]) -> tuple[Any, ...]:
+    """Return an exception as plain values of bounded size."""
+    message, args, attributes, notes, details = "", [], {}, [], []
+    budget, cls = _Budget(encode), type(error)
     # Any of this may run the user's code.
     with suppress(BaseException):
         message = str(error)[:_TEXT_LENGTH_MAX]
     with suppress(BaseException):
         # The file names of an OSError are not in its `args`.
         for arg in (OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args)[:_COUNT_MAX]:
-            args.append(encoded(arg) or encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg)))
+            args.append(budget.encode(arg) or encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg)))
     with suppress(BaseException):
         notes = [note[:_TEXT_LENGTH_MAX] for note in getattr(error, "__notes__", ())[:_COUNT_MAX] if type(note) is str]
     with suppress(BaseException):
-        slots = {name: getattr(error, name) for _, name in slots_of(type(error)) if hasattr(error, name)}
+        slots = {name: getattr(error, name) for _, name in slots_of(cls) if hasattr(error, name)}
         for name, value in list((vars(error) | slots).items())[:_COUNT_MAX]:
-            if _is_attribute(name) and (data := encoded(value)):
+            if _is_attribute(name) and (data := budget.encode(value)):
                 attributes[name] = data
-    return _name_of(type(error))[:_TEXT_LENGTH_MAX], message, args, attributes, notes
+    with suppress(BaseException):
+        if isinstance(error, sys.modules["pydantic_core"].ValidationError):
+            details = _split_validation_error(error, classes, encode)
+            if (omitted := error.error_count() - _LINES_MAX) > 0:
+                notes.append(f"{omitted} more validation errors were left out")
+    bases = () if _is_misleading(cls) else cls.__mro__[: cls.__mro__.index(BaseException)][:_COUNT_MAX]
+    # A library's `Error` must not turn into the application's class of that name.
+    lineage = [_name_of(base)[:_TEXT_LENGTH_MAX] for base in bases if classes.get(_name_of(base), base) is base]
+    return _name_of(cls)[:_TEXT_LENGTH_MAX], lineage, message, args, attributes, notes, details
 
 
-def join_error(parts: Any, classes: dict[str, type[Any]], decode: Callable[[bytes], Any]) -> Exception:
+def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) -> Exception:
     """Build an exception from the untrusted result of `split_error`. Raises ValueError if that is malformed."""
-    if type(parts) is not tuple or tuple(map(type, parts)) != (str, str, list, dict, list):
+    if type(parts) is not tuple or tuple(map(type, parts)) != (str, list, str, list, dict, list, list):
         raise ValueError("malformed exception")
-    name, message, args, attributes, notes = parts
-    error: Exception
-    try:
-        cls = classes[name]
-        values = [decode(arg) for arg in args]
-        # This skips any `__init__` of the application, whose parameters may differ from `args`.
-        base: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-        error = base.__new__(cls, *values)
-        if type(error) is not cls:  # OSError picks a subclass by errno
-            raise TypeError(name)
-        base.__init__(error, *values)
-        for key, data in attributes.items():
+    name, lineage, message, args, attributes, notes, details = parts
+    label = name.removeprefix("builtins.").removeprefix("zmqraft.")
+
+    def rebuild() -> Exception:
+        with suppress(Exception):
+            if details:
+                return _join_validation_error(details, message, classes, decode)
+        with suppress(Exception):
+            if lineage[0] == name:
+                return _build(classes[name], [decode(arg) for arg in args], attributes, decode)
+        for base in [classes.get(each) for each in lineage[:_COUNT_MAX] if type(each) is str and each != name]:
+            if base is None or base in (Exception, CommandError):
+                continue
+            error = None
             with suppress(Exception):
-                if _is_attribute(key):
-                    object.__setattr__(error, key, decode(data))
-        str(error)  # a custom `__str__` may need an attribute that was left out
-    except Exception:
-        name = name.removeprefix("builtins.").removeprefix("zmqraft.")
-        error = CommandError(f"{name}: {message}" if message else name)
+                error = _build(base, [message], attributes, decode)
+            # The original arguments are better, unless only the missing class could make a message of them.
+            with suppress(Exception):
+                if str(exact := _build(base, [decode(arg) for arg in args], attributes, decode)) == message:
+                    error = exact
+            if error is not None:
+                notes.append(f"the command raised the subclass {label}")
+                return error
+        return CommandError(f"{label}: {message}" if message else label)
+
+    error = rebuild()
     if notes:
         vars(error)["__notes__"] = [note for note in notes if type(note) is str]
     return error
+
+
+def _build(cls: type[Any], args: list[Any], attributes: dict[Any, Any], decode: Callable[[bytes], Any]) -> Exception:
+    # This skips any `__init__` of the application, whose parameters may differ from `args`.
+    base: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    error: Exception = base.__new__(cls, *args)
+    if type(error) is not cls:  # OSError picks a subclass by errno
+        raise TypeError(cls)
+    base.__init__(error, *args)
+    for key, data in attributes.items():
+        with suppress(Exception):
+            if _is_attribute(key):
+                object.__setattr__(error, key, decode(data))
+    str(error)  # a custom `__str__` may need an attribute that was left out
+    return error
+
+
+def _split_validation_error(error: Any, classes: _Classes, encode: Callable[[Any], bytes]) -> list[Any]:
+    """Return the title of a pydantic ValidationError, and then its ``errors()``."""
+    budget, lines = _Budget(encode), error.errors()[:_LINES_MAX]
+
+    def split(value: object) -> tuple[bool, bytes | None, str]:
+        is_error = isinstance(value, Exception)
+        parts = split_error(value, classes, encode) if isinstance(value, Exception) else value
+        return is_error, budget.encode(parts), shown(value)
+
+    # The inputs come last, because they are the largest and may use up the budget.
+    contexts = [{key: split(value) for key, value in [*line.get("ctx", {}).items()][:_COUNT_MAX]} for line in lines]
+    details = [error.title[:_TEXT_LENGTH_MAX]]
+    for line, context in zip(lines, contexts, strict=True):
+        kind, text = line["type"][:_TEXT_LENGTH_MAX], line["msg"][:_TEXT_LENGTH_MAX]
+        location = tuple(part[:_LOCATION_LENGTH_MAX] if type(part) is str else part for part in line["loc"])
+        details.append((kind, "url" in line, location, text, split(line["input"]), context))
+    return details
+
+
+def _join_validation_error(
+    details: list[Any], message: str, classes: _Classes, decode: Callable[[bytes], Any]
+) -> Exception:
+    import pydantic_core  # Optional. Without it, the caller gets the base class.
+
+    def join(is_error: bool, data: bytes | None, text: str) -> object:
+        with suppress(Exception):
+            if data is not None:
+                return join_error(decode(data), classes, decode) if is_error else decode(data)
+        return text
+
+    create = pydantic_core.ValidationError.from_exception_data
+    lines: list[Any] = []
+    for kind, is_builtin, location, text, given, context in details[1 : _LINES_MAX + 1]:
+        values = {key: join(*value) for key, value in context.items()}
+        line: Any = {"type": kind, "loc": location, "input": join(*given)} | ({"ctx": values} if values else {})
+        # pydantic renders the message of a built-in type again, which may fail or differ here.
+        is_same = False
+        with suppress(Exception):
+            is_same = is_builtin and create("", [line]).errors()[0]["msg"] == text
+        lines.append(
+            line if is_same else line | {"type": pydantic_core.PydanticCustomError(kind, text, values or None)}
+        )
+    return create(details[0], lines, hide_input="input_value=" not in message)
+
+
+def _is_misleading(cls: type) -> bool:
+    return issubclass(cls, _MISLEADING) and not issubclass(cls, _RAISED_BY_COMMANDS)
 
 
 def _name_of(cls: type) -> str:
