@@ -25,7 +25,7 @@ WRITER = Caller("public key", "web", KeyRole.WRITER)
 
 
 class Leader(InlineLeader):
-    """Continues from ``store``. The clocks of all ``members`` are right."""
+    """Continues from ``store``. The clocks of all ``members`` are right, and they report unless they are ``down``."""
 
     def __init__(
         self,
@@ -34,19 +34,20 @@ class Leader(InlineLeader):
         *,
         peer_id: str = "a",
         members: Sequence[str] = "a",
+        down: str = "",
         types: Iterable[type] = (),
         **limits: Any,
     ) -> None:
         catalog = catalog_of(objects, types)
         super().__init__(peer_id, catalog, ObjectLimits(**limits), store, store.time_us or START_US)
         self.proposals: list[Proposal] = []
-        self.executor.members = members
+        self.executor.members, self.down = members, down
         self.view = View(catalog, lambda: self.store, self.wall_seconds)
         self.view.adopt(catalog)
         self.run()
 
     def run(self) -> None:
-        for member_id in {*self.executor.members} - {self.services.peer_id}:
+        for member_id in {*self.executor.members} - {self.services.peer_id, *self.down}:
             self.clock.report(member_id, self.wall_us, self.now())
         super().run()
 

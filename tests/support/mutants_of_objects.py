@@ -179,10 +179,22 @@ OBJECTS = (
         changed(Executor, "_obstacle", "self._ages[root] is Age.SAME", "True"),
     ),
     RareMutant(
-        "objects: an upgrade does not wait for all members",
+        "objects: an upgrade does not wait for running members",
         "",
-        changed(migration, "migrate", "lagging_members(definition, spaces(), members)", "False"),
-        ("unit/replicated/test_migration.py::test_upgrade_waits_for_all_members", {"is_removed": False}),
+        changed(migration, "lagging_members", "lagging & {*alive}", "()"),
+        ("unit/replicated/test_migration.py::test_upgrade_waits_for_running_members", {"is_removed": False}),
+    ),
+    RareMutant(
+        "objects: an upgrade does not wait for a majority",
+        "",
+        changed(migration, "lagging_members", "2 * len({*alive} - lagging) > len(members)", "True"),
+        "unit/replicated/test_migration.py::test_upgrade_waits_for_majority",
+    ),
+    RareMutant(
+        "objects: an upgrade waits for a member that is down",
+        "",
+        changed(Executor, "_plan", "self._clock.alive(members, now)", "members"),
+        ("unit/replicated/test_migration.py::test_upgrade_stops_waiting_for_silent_member", {"has_reported": True}),
     ),
     # Locks and watches.
     Mutant(

@@ -791,12 +791,16 @@ def _migrations(cluster: Cluster) -> Iterator[Finding]:
         waiting |= objects["waitingMigrations"]
         for name in objects["outdated"]:
             outdated[name].append(peer_id)
+    # An upgrade that has failed did not wait, although members that are down lack the code.
+    failed = {name for objects in cluster.objects.values() for name in objects["failedMigrations"]}
     for name, ids in waiting.items():
+        if name in failed:
+            continue
         yield Finding(
             "waiting migration",
             tuple(ids),
             f"The upgrade of {name} waits for the new code on {names(ids)}.",
-            f"Finish the deploy on {names(ids)}. If a member is gone for good, remove it: zmqraft member remove",
+            f"Finish the deploy on {names(ids)}. Once a majority has the new code, members that are down do not count.",
             transient=True,
         )
     for name, ids in outdated.items():

@@ -507,11 +507,12 @@ def test_upgrade_may_exceed_limits_of_commands() -> None:
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_upgrade_waits_for_all_members(is_removed: bool) -> None:
+def test_upgrade_waits_for_running_members(is_removed: bool) -> None:
     leader = Leader(code := app(2), stored(), members="abc")
     leader.announce("b", app(2))
     assert leader.call(leader.invocation(code.run)) == POSTPONED + b"the upgrade of App waits for the new code on c"
     leader.announce("c", app(1))
+    leader.pass_time(60)
     assert leader.call(leader.invocation(code.run)).startswith(POSTPONED)
     assert (code.version, leader.proposals[-1].successor) == (1, "c")
     if is_removed:
@@ -520,6 +521,33 @@ def test_upgrade_waits_for_all_members(is_removed: bool) -> None:
         leader.announce("c", app(2))
     leader.apply(code.run)
     assert code.version == 2
+
+
+@pytest.mark.parametrize("has_reported", [False, True])
+def test_upgrade_stops_waiting_for_silent_member(has_reported: bool) -> None:
+    leader = Leader(code := app(2), stored(), members="abc", down="" if has_reported else "c")
+    leader.announce("b", app(2))
+    leader.down = "c"
+    leader.pass_time(4.9)
+    assert code.version == 1
+    leader.pass_time(3)
+    assert code.version == 2
+
+
+def test_upgrade_waits_for_majority() -> None:
+    leader = Leader(code := app(2), stored(), members="abcd", down="cd")
+    leader.announce("b", app(2))
+    leader.pass_time(60)
+    assert leader.call(leader.invocation(code.run)) == POSTPONED + b"the upgrade of App waits for the new code on c, d"
+
+
+def test_change_of_liveness_does_not_repeat_failed_upgrade() -> None:
+    attempts: list[int] = []
+    leader = Leader(app(2, lambda *_: attempts.append(1) or 1 / 0), stored(), members="abc", down="c")
+    leader.announce("b", app(2))
+    for leader.down in ("c", "", "c", "bc", "c"):
+        leader.pass_time(20)
+    assert (attempts, [*leader.executor.failures]) == ([1], ["App"])
 
 
 def test_old_code_cannot_write_upgraded_data() -> None:

@@ -23,6 +23,9 @@ UPTIME_STEP_MAX: Final = 0.5
 #: hangs or is full. It must exceed the interval between entries while there are leases.
 _UPTIME_LEAD_MAX: Final = 1.5
 _REPORT_TTL: Final = 2.5 * REPORT_INTERVAL
+#: An upgrade stops waiting for a member that is silent for this many seconds. It is below the default timeout of calls,
+#: which wait meanwhile.
+_SILENCE_MAX: Final = 1.5 * REPORT_INTERVAL
 #: A new leader trusts its own clock at once if it is at most this many seconds after the last entry.
 _TOLERANCE: Final = 1.0
 #: Otherwise it waits this many seconds for the reports of a majority.
@@ -72,6 +75,11 @@ class LeaderClock:
     def awaited(self, members: Collection[str], now: float) -> Collection[str]:
         """Return the members that may be reachable: all of them, until they have had time to report to this leader."""
         return members if now < self.started_at + REPORT_INTERVAL else self.reachable(members, now)
+
+    def alive(self, members: Collection[str], now: float) -> Collection[str]:
+        """Return the `awaited` members that have not missed a report."""
+        silent = {member_id for member_id, (at, _) in self._reports.items() if now >= at + _SILENCE_MAX}
+        return {*self.awaited(members, now)} - silent
 
     def read(self, members: Collection[str], now: float, wall_seconds: float) -> tuple[int, int] | None:
         """Return the cluster time and the uptime in microseconds, or None while the time is unknown."""

@@ -11,7 +11,7 @@ import inspect
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
@@ -66,6 +66,8 @@ _ENTRY_SIZE_MIN: Final = 64 * 1024
 _TICK_MIN, _TICK_MAX = 0.05, 1.0
 #: Seconds between sweeps for expired sessions and idempotency keys.
 _SWEEP_INTERVAL: Final = 60.0
+#: Seconds between checks of whether the members that an upgrade waits for are still alive.
+_REPLAN_INTERVAL: Final = 0.25
 #: After a timer times out, other timers of that command get a short timeout for this multiple of the full one.
 #: Otherwise, a dozen endless timers would leave no time for anything else.
 _SUSPICION_FACTOR: Final = 10
@@ -187,6 +189,9 @@ class Executor:
         # By name: the commands that certainly have no `_obstacle`.
         self._ready: dict[str, Target] = {}
         self._reviewed_members: Sequence[str] | None = None
+        # The members that were alive at the last planning, and when to plan the upgrades that wait again.
+        self._alive: Collection[str] = ()
+        self._replan_at = math.inf
         self._scheduler = Scheduler(store.spaces, services.now())
         # The commands whose timers were logged, and what happened to them.
         self._reported_timers: set[tuple[str, str]] = set()
@@ -254,6 +259,7 @@ class Executor:
 
     def _idle_until(self, now: float) -> float:
         deadline = min(self._sweep_at, self._scheduler.poll_at, now + (self.next_timer_us - self._time_us) / 1e6)
+        deadline = min(deadline, self._replan_at)
         if (expiry := self._space(timers.EXPIRY)).length:
             expires_at = now + (timers.next_expiry_us(expiry) - self._uptime_us) / 1e6
             deadline = min(deadline, expires_at, self._tick_at, now + UPTIME_STEP_MAX / 2)
@@ -416,7 +422,7 @@ class Executor:
         elif root in self.failures:
             reason = self.failures[root]
         else:
-            lagging = migration.lagging_members(target.definition, self._spaces, self.members)
+            lagging = migration.lagging_members(target.definition, self._spaces, self.members, self._alive)
             reason, is_temporary = f"the upgrade of {root} waits for the new code on {', '.join(lagging)}", True
         candidates = self._clock.candidates(self.members, now := services.now())
         if (successor := manifests.successor(self._spaces, name, services.peer_id, candidates)) is not None:
@@ -523,14 +529,13 @@ class Executor:
             self._reviewed_members = None
 
     def _migrate(self) -> Steps[None]:
-        """Run the next step of each migration. Plan them again if the members or their code have changed."""
+        """Run the next step of each migration. Plan them again if the members, their code or their liveness changes."""
         services, definitions = self._services, self._services.catalog.definitions
         if self._reviewed_members != (members := self.members):
             self._reviewed_members = members
-            for name in [name for name in definitions if name not in self._migrations]:
-                self.failures.pop(name, None)
-                self.failure_summaries.pop(name, None)
-                self._advance(name, migration.migrate(definitions[name], lambda: self._spaces, members))
+            self._plan([name for name in definitions if name not in self._migrations], members)
+        elif self._replan_at < math.inf and services.now() >= self._replan_at:
+            self._plan(self._waiting_upgrades(), members)
         for name, (steps, step) in sorted(self._migrations.items()):
             versioning = replace(definitions[name].versioning(self._spaces), is_upgrade=step.is_upgrade)
             context = self._context(_CLUSTER, versioning)
@@ -543,6 +548,21 @@ class Executor:
                 self.failure_summaries[name] = f"{step.name} failed, and changed nothing: {outcome.summary}"
                 logger.error("%s: %s", services.peer_id, self.failures[name])
             self._advance(name, steps if outcome.error is None else iter(()))
+
+    def _plan(self, names: list[str], members: Sequence[str]) -> None:
+        services, now = self._services, self._services.now()
+        self._alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
+        for name in names:
+            self.failures.pop(name, None)
+            self.failure_summaries.pop(name, None)
+            definition = services.catalog.definitions[name]
+            self._advance(name, migration.migrate(definition, lambda: self._spaces, members, self._alive))
+        self._replan_at = now + _REPLAN_INTERVAL if self._waiting_upgrades() else math.inf
+
+    def _waiting_upgrades(self) -> list[str]:
+        """Return the objects whose upgrade waits for other members. One that has failed needs other code instead."""
+        newer = [name for name, age in self._ages.items() if age is Age.NEWER]
+        return [name for name in newer if name not in self._migrations and name not in self.failures]
 
     def _advance(self, name: str, steps: Iterator[migration.Step]) -> None:
         definition = self._services.catalog.definitions[name]

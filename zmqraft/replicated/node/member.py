@@ -407,7 +407,7 @@ class Member(ExclusiveStateMachine):
                     name: lagging
                     for name, age in ages.items()
                     if age is Age.NEWER
-                    and (lagging := migration.lagging_members(definitions[name], store.spaces, members))
+                    and (lagging := migration.lagging_members(definitions[name], store.spaces, members, members))
                 },
                 "outdated": [name for name, age in ages.items() if age is Age.OLDER],
                 "orphans": self.orphans,

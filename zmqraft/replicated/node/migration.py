@@ -47,12 +47,12 @@ class Step(NamedTuple):
     is_upgrade: bool = False
 
 
-def migrate(definition: Definition, spaces: Spaces, members: Collection[str]) -> Iterator[Step]:
+def migrate(definition: Definition, spaces: Spaces, members: Collection[str], alive: Collection[str]) -> Iterator[Step]:
     """Yield the steps that the data of an object needs. ``spaces`` returns the state after the steps so far."""
     name = definition.name
     schema = read_schema(spaces(), name)
     age = age_of(definition.versions, schema)
-    if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members)):
+    if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members, alive)):
         return
     if age is Age.NEWER:
         yield Step(f"{name}.upgrade", partial(_upgrade, definition), is_upgrade=True)
@@ -67,10 +67,16 @@ def migrate(definition: Definition, spaces: Spaces, members: Collection[str]) ->
         yield from _backfill(definition, spaces, names)
 
 
-def lagging_members(definition: Definition, spaces: Mapping[str, Space], members: Collection[str]) -> list[str]:
-    """Return the members that keep an object from being upgraded to this code."""
+def lagging_members(
+    definition: Definition, spaces: Mapping[str, Space], members: Collection[str], alive: Collection[str]
+) -> list[str]:
+    """Return the members that keep an object from being upgraded to this code.
+
+    Once a majority is ``alive`` and has this code, the members that are down no longer count.
+    """
     interfaces = {member_id: manifests.interface_of(spaces, member_id, definition.name) for member_id in members}
-    return sorted(key for key, each in interfaces.items() if each is None or each.versions != definition.versions)
+    lagging = {key for key, each in interfaces.items() if each is None or each.versions != definition.versions}
+    return sorted(lagging & {*alive} if 2 * len({*alive} - lagging) > len(members) else lagging)
 
 
 def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:

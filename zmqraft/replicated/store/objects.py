@@ -281,9 +281,10 @@ class Replicated(_HasDict):
     def upgrade(self, old_version: int) -> None:
         """Migrate the stored data to the `version` of this class.
 
-        This commits once, as a transaction, when all members have the new code. New attributes already have their
-        initial values, and removed ones can still be read and deleted. A value keeps the stored fields that its class
-        no longer has, unless it is passed to `unknown_fields`. If this raises, nothing changes.
+        This commits once, as a transaction, when all running members, and at least a majority, have the new code. New
+        attributes already have their initial values, and removed ones can still be read and deleted. A value keeps the
+        stored fields that its class no longer has, unless it is passed to `unknown_fields`. If this raises, nothing
+        changes.
 
         Args:
             old_version: The version of the stored data.

@@ -27,6 +27,7 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.replicated.node import manifests, watches
+from zmqraft.replicated.node.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -118,9 +119,9 @@ class Applications:
         # The probabilities that an operation takes a lease or starts a watch. Most runs save the time.
         self._lease_rate, self._watch_rate = random.choice((0, 0, 0, 0.3)), random.choice((0, 0, 0, 0.2))
         first = random.choice(((1,), (1,), (1, 2), (1, 2), (2,)))
-        #: The code version with which each peer starts next, and the peers that have ever run the latest one.
+        #: The code version with which each peer starts next, and when each peer has first run the latest one.
         self._codes = {peer_id: random.choice(first) for peer_id in cluster.ids}
-        self._upgraded: set[str] = set()
+        self._upgraded_at: dict[str, float] = {}
         self._all: list[Application] = []
         self._members: dict[str, Application] = {}
         self._taking_over: tuple[Application, Member] | None = None
@@ -235,7 +236,7 @@ class Applications:
         self._members[peer.id] = app
         self._handovers.clear()
         if app.code == LATEST:
-            self._upgraded.add(peer.id)
+            self._upgraded_at.setdefault(peer.id, self._cluster.now)
         app.process.call_later(0.0, partial(self._watch_handovers, app))
         return member
 
@@ -400,8 +401,11 @@ class Applications:
         for event in history.commit(batch):
             self.counts[f"{event.kind} events"] += 1
             self._coordination.on_event(event)
-            if event.kind == "upgrade" and has_fixed_members and (lagging := {*cluster.ids} - self._upgraded):
-                raise Violation("upgrade", f"the upgrade commits before {sorted(lagging)} have the new code")
+            if event.kind == "upgrade" and has_fixed_members and (lagging := {*cluster.ids} - {*self._upgraded_at}):
+                # A leader with the new code gives the others time to report. Its clock may drift.
+                waited = cluster.now - min(self._upgraded_at.values())
+                if 2 * len(lagging) >= len(cluster.ids) or waited < REPORT_INTERVAL / 2:
+                    raise Violation("upgrade", f"the upgrade commits before {sorted(lagging)} have the new code")
             is_outvoted = faults["clock jump"] <= (has_fixed_members and len(cluster.ids) > 2)
             # A new leader may trust a clock that is one second ahead.
             if is_outvoted and not faults["clock drift"] and event.time > peer.clock.wall_start + cluster.now + 1.01:
@@ -459,14 +463,9 @@ class Applications:
         # A membership change that was in progress may have removed some since.
         remaining = [peer.machine for peer in voters if peer.role != Role.LEARNER.value]
         has_failed = all(isinstance(machine, Member) and machine.has_failed for machine in remaining)
-        # A member that stays down blocks the upgrade.
-        is_blocked = (
-            any(peer.is_down_permanently for peer in self._cluster.peers.values()) and not self.history.is_recovered
-        )
-        code = 2 if is_blocked and self.history.version == 1 else LATEST
         for peer in voters:
-            if has_failed or (has_latest and self._members[peer.id].code != code):
-                self._codes[peer.id] = code if has_latest else self._members[peer.id].code
+            if has_failed or (has_latest and self._members[peer.id].code != LATEST):
+                self._codes[peer.id] = LATEST if has_latest else self._members[peer.id].code
                 self._cluster.kill(peer.id)
                 self.start_peer(peer.id)
 
