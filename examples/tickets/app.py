@@ -9,12 +9,19 @@ from box_office import BoxOffice, SeatUnavailableError, Ticket
 from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse
 
-from zmqraft import IdempotencyKeyError, RequestError
+from zmqraft import DecodeError, IdempotencyKeyError, RequestError, SchemaError
 from zmqraft.asyncio import Peer
 
-# After 503, a client retries with the same idempotency key, on any host. A retry would not fix a CommandError,
-# so that remains a 500.
-STATUS_CODES = {SeatUnavailableError: 409, IdempotencyKeyError: 422, pydantic.ValidationError: 422, RequestError: 503}
+# After 503, a client retries with the same idempotency key, on any host. That also helps while hosts run different
+# versions of the code. It would not help after any other CommandError, which therefore remains a 500.
+STATUS_CODES = {
+    SeatUnavailableError: 409,
+    IdempotencyKeyError: 422,
+    pydantic.ValidationError: 422,
+    RequestError: 503,
+    DecodeError: 503,
+    SchemaError: 503,
+}
 
 office = BoxOffice()
 peer = Peer.from_env(office)
