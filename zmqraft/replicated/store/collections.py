@@ -241,7 +241,8 @@ class Table(MutableMapping[_K, _V]):
             An iterator of keys, in key order.
         """
         items = self._items
-        return (decode_key(key) for key, _ in items.space.items(*prefix_range(prefix)) if key in items)
+        start, stop, _ = checked_range(items, prefix_range(prefix))
+        return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
 
 
 class Queue(MutableSequence[_V]):
