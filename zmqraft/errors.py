@@ -221,7 +221,7 @@ class SchemaError(CommandError):
     """This version of the code does not fit the stored data, so it would misread or lose some of it.
 
     A peer raises this at startup if its code needs a migration. A call or read raises it if its code is older than the
-    data, or would drop a field that it does not know.
+    data, if it would drop a field that it does not know, or if the code of the leader lacks the method.
     """
 
 

@@ -30,8 +30,8 @@ SEAT_LIMIT: Edit = [
 ]
 RENAMED_COMMAND: Edit = [("def pay(self", "def purchase(self"), ("office.pay", "office.purchase")]
 NEW_FIELDS: Edit = [
-    ("    paid: bool = False\n", "    paid: bool = False\n    gate: int = 1\n    barcode: UUID = NEW_BARCODE\n"),
-    ("HOLD_SECONDS = 600\n", "HOLD_SECONDS = 600\nNEW_BARCODE = pydantic.Field(default_factory=uuid4)\n"),
+    ("    paid: bool = False\n", "    paid: bool = False\n    gate: int = 1\n    barcode: UUID | None = None\n"),
+    ("self.seats[seat] = Ticket(", "self.seats[seat] = Ticket(barcode=uuid4(), "),
 ]
 TYPO: Edit = [("self.revenue += ticket.price", "self.revenu += ticket.price")]
 MIGRATION: Edit = [

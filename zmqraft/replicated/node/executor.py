@@ -431,7 +431,7 @@ class Executor:
             is_temporary = True
         if is_temporary:
             return Outcome(POSTPONED + reason.encode(), reason)
-        error_class = SchemaError if self._ages.get(root) is Age.OLDER else CommandError
+        error_class = CommandError if root in self.failures and target is not None else SchemaError
         return Outcome(refusal(error_class(f"the call was not run: {reason}")), reason)
 
     def _drop(self, name: str, caller: Caller) -> bytes:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from zmqraft.errors import CommandError, DiskFullError, SchemaError
+from zmqraft.errors import DiskFullError, SchemaError
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
@@ -336,7 +336,7 @@ class Leader:
             elif results and (size >= BATCH_SIZE or services.now() >= deadline):
                 result = SKIPPED
             elif (target := services.catalog.queries.get(name)) is None:
-                result = self._hand_over_query(name, state, CommandError(missing_method(services, name, "query")))
+                result = self._hand_over_query(name, state, SchemaError(missing_method(services, name, "query")))
             elif target.definition.is_outdated(state.store.spaces):
                 result = self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))
             else:
@@ -345,7 +345,7 @@ class Leader:
             size += len(result)
         return Response(Status.OK, results, state.position)
 
-    def _hand_over_query(self, name: str, state: State, error: CommandError) -> bytes:
+    def _hand_over_query(self, name: str, state: State, error: SchemaError) -> bytes:
         services = self._services
         find_successor, now = partial(manifests.successor, state.store.spaces, name, services.peer_id), services.now()
         if (successor := find_successor(self._clock.candidates(self._members, now))) is not None:
