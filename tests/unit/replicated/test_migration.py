@@ -14,6 +14,7 @@ from uuid import uuid4
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import create_model
 
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
@@ -321,6 +322,19 @@ def test_check_warns_about_volatile_default() -> None:
     store = stored(old := hold("user"), seats=Table({1: old("ada")}))
     errors, (warning,), _ = report(app(seats=Table()), store, hold("user", ("code", Any, field(default_factory=uuid4))))
     assert (errors, "the new field code" in warning) == ([], True)
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_caller_without_pydantic_never_drops_extras(is_taken: bool) -> None:
+    def run(self: Any, new: Any) -> Any:
+        old, self.seat = self.seat, new
+        return old if new is None else None
+
+    model, slotted = create_model("Hold", __config__={"extra": "allow"}), make_dataclass("Hold", [], slots=True)
+    new = None if is_taken else slotted()
+    call(Leader(app(run=run, seat=model()), types=[model]), app(run=run), slotted, new)
+    with pytest.raises(SchemaError, match="would drop the stored extra or private attributes of a Hold"):
+        call(Leader(app(run=run, seat=model(paid=True)), types=[model]), app(run=run), slotted, new)
 
 
 def test_reports_only_orphans_that_hold_data() -> None:

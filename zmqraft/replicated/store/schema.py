@@ -83,16 +83,17 @@ class Definition:
         if space is not spaces.get(SCHEMAS, EMPTY) or len(cache) > _CALLER_COUNT_MAX:
             self._cache = _, cache = spaces.get(SCHEMAS, EMPTY), {}
         if (versioning := cache.get((caller, is_query))) is None:
-            schema, own = read_schema(spaces, self.name) or NO_SCHEMA, self.codec.fields
+            schema, shapes = read_schema(spaces, self.name) or NO_SCHEMA, self.codec.shapes
             versions, fields = decode_caller(caller)
             check_versions(self.versions, schema.versions, "this process")
             check_versions(versions, schema.versions, "the caller")
-            is_behind = not self.lacking_fields(schema).keys().isdisjoint(self.codec.shapes)
+            is_behind = not self.lacking_fields(schema).keys().isdisjoint(shapes)
+            is_ahead = any(shapes[name].stored_names.keys() - fields[name] for name in fields.keys() & shapes.keys())
             versioning = cache[caller, is_query] = Versioning(
                 schema.defaults,
                 schema.retired_fields,
                 fields,
-                is_mixed=is_behind or any({*own.get(name, ())} - {*names} for name, names in fields.items()),
+                is_mixed=is_behind or is_ahead,
                 is_caller_newer=any(each > schema.versions.get(path, each) for path, each in versions.items()),
                 is_query=is_query,
             )
@@ -149,7 +150,7 @@ def check_versions(code: Mapping[str, int], data: Mapping[str, int], who: str) -
 def describe_caller(versions: Mapping[str, int], codec: Codec) -> bytes:
     """Encode what the leader must know about a caller's code: versions by path, and fields as in `Versioning`."""
     shapes = [shape for shape in codec.shapes.values() if not (shape.can_carry or shape.name.startswith("zmqraft."))]
-    fields = {shape.name: shape.names for shape in shapes}
+    fields = {shape.name: [*shape.stored_names] for shape in shapes}
     return bytes(msgpack.packb((versions, fields))) if versions or fields else b""
 
 

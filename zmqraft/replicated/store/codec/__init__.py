@@ -327,7 +327,7 @@ class Scope(ScopeBase):
         if self._versioning.is_mixed and result is not None:
             for class_name, names in self._versioning.caller_fields.items():
                 if (shape := self._codec.shapes.get(class_name)) is not None:
-                    lacking += [(shape, name) for name in shape.names if name not in names]
+                    lacking += [(shape, name) for name in shape.stored_names if name not in names]
         shapes = {shape for shape, _ in lacking}
         kept = {id(value) for _, value in self._instances([*self._changed, *self._unchanged] if shapes else (), shapes)}
         for shape, name in lacking:
@@ -349,10 +349,13 @@ class Scope(ScopeBase):
         return found
 
     def _is_default(self, shape: Shape, name: str, data: bytes | None) -> bool:
-        return data is None or data == self._versioning.defaults.get(shape.name, {}).get(name)
+        return not data or data == self._versioning.defaults.get(shape.name, {}).get(name)
 
     def _field(self, shape: Shape, value: Any, name: str) -> bytes | None:
         """Return the encoded value of a field, or None if the instance neither has nor carries it."""
+        if name == MODEL_STATE and isinstance(shape, ModelShape):
+            attributes = shape.state(value)[1:]
+            return self._codec.encode(attributes, self._unknown) if any(attributes) else b""
         if name in shape.defaults:
             with suppress(AttributeError, TypeError, ValueError):
                 return self._codec.encode(getattr(value, name), self._unknown)  # type: ignore[no-any-return]
@@ -397,6 +400,8 @@ class Scope(ScopeBase):
                 "be used until the upgrade has committed"
             )
         else:
+            if MODEL_STATE in shape.stored_names and MODEL_STATE not in names:
+                filled[MODEL_STATE] = self._field(shape, value, MODEL_STATE)
             for name, data in filled.items():
                 mixed.filled[shape, name].add(data)
         return value
@@ -423,10 +428,11 @@ class Scope(ScopeBase):
 
 
 def _loss(shape: Shape, name: str, culprit: str) -> SchemaError:
+    lost = "extra or private attributes" if name == MODEL_STATE else f"field {shown(name)}"
     return SchemaError(
-        f"this would drop the stored field {shown(name)} of a {shape.name}, which {culprit} does not have; update the "
-        "code, or modify the instance in a command instead of replacing it. To drop the field, pass the old instance "
-        "to unknown_fields() in upgrade()"
+        f"this would drop the stored {lost} of a {shape.name}, which {culprit} does not have; update the code, or "
+        "modify the instance in a command instead of replacing it. To drop the field, pass the old instance to "
+        "unknown_fields() in upgrade()"
     )
 
 
